@@ -190,13 +190,15 @@ pub fn addresses(bind: &[IpAddr], port: u16) -> Vec<SocketAddr> {
     bind.iter().map(|ip| SocketAddr::new(*ip, port)).collect()
 }
 
+/// Returns a header's value, if it is visible ASCII.
+fn header_text(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
 /// Returns the token in the `Authorization` header. The `Bearer` prefix (RFC 6750 §2.1) is
 /// optional.
 fn bearer(headers: &HeaderMap) -> &str {
-    let value = headers
-        .get(header::AUTHORIZATION)
-        .and_then(|value| value.to_str().ok());
-    let value = value.unwrap_or_default();
+    let value = header_text(headers, header::AUTHORIZATION).unwrap_or_default();
     match value.split_once(' ') {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
         _ => value,

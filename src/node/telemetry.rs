@@ -166,7 +166,7 @@ impl<B: MetricVecBuilder> Family<MetricVec<B>> {
 
 /// Returns `value` if it is in `list`, and `"other"` otherwise.
 #[must_use]
-pub fn known_label(value: &str, list: &[&'static str]) -> &'static str {
+fn known_label(value: &str, list: &[&'static str]) -> &'static str {
     let known = list.iter().copied().find(|known| *known == value);
     known.unwrap_or("other")
 }

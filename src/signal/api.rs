@@ -1,10 +1,12 @@
 //! LiveKit's server API: Twirp services and webhooks.
 //!
-//! `flotilla-node` verifies the token and passes the method, body and claims to [`parse`]. It then
+//! `flotilla-node` verifies the token and passes the body and claims to [`Method::parse`]. It then
 //! executes the returned [`Call`], which also encodes the response. Errors follow Twirp version 7.
 
 use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 
+use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Rejection};
 use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
 
@@ -13,7 +15,7 @@ use crate::id_source::IdSource;
 use crate::json::{self, Described};
 use crate::token::{Claims, VideoGrant};
 
-pub mod dispatch;
+mod dispatch;
 mod error;
 pub mod ingress;
 pub mod room;
@@ -22,6 +24,72 @@ pub mod webhook;
 
 pub use error::{ApiError, Code};
 pub use room::{ListWriter, Query, Responder, SendData};
+
+/// The Twirp services. Routing, metric labels and the fuzzer read this table.
+const SERVICES: &[Service] = &[room::SERVICE, dispatch::SERVICE, ingress::SERVICE];
+/// LiveKit's services that Flotilla lacks. A call that matches no row of [`SERVICES`] is told so.
+const MISSING_SERVICES: &[&str] = &["Egress", "SIP"];
+
+/// Decodes the body of one method, and checks that the token permits the call.
+type Handler = fn(&ApiRequest<'_>, &mut IdSource) -> Result<Call, ApiError>;
+
+struct Service {
+    /// The protobuf name, without the package `livekit`.
+    name: &'static str,
+    methods: &'static [(&'static str, Handler)],
+}
+
+/// One method of a Twirp service.
+#[derive(Clone, Copy, Debug)]
+pub struct Method {
+    /// The service's name without its package, such as `RoomService`.
+    pub service: &'static str,
+    /// The method's name, such as `CreateRoom`.
+    pub name: &'static str,
+    handler: Handler,
+}
+
+impl Method {
+    /// Returns the methods of all services.
+    pub fn all() -> impl Iterator<Item = Self> {
+        SERVICES.iter().flat_map(|service| {
+            service.methods.iter().map(|&(name, handler)| Self {
+                service: service.name,
+                name,
+                handler,
+            })
+        })
+    }
+
+    /// Finds the method of a URL path. `service` includes the package, as in `livekit.RoomService`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `unavailable` for a service that only LiveKit has, and `bad_route` otherwise.
+    pub fn find(service: &str, name: &str) -> Result<Self, ApiError> {
+        let short = service.strip_prefix("livekit.").unwrap_or_default();
+        let found = Self::all().find(|method| method.service == short && method.name == name);
+        found.ok_or_else(|| {
+            if MISSING_SERVICES.contains(&short) {
+                ApiError::new(
+                    Code::Unavailable,
+                    format!("Flotilla has no {short} service"),
+                )
+            } else {
+                ApiError::no_route(&format!("POST /twirp/{service}/{name}"))
+            }
+        })
+    }
+
+    /// Decodes a request and checks that its token permits it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the Twirp error to send to the caller.
+    pub fn parse(self, request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+        (self.handler)(request, ids)
+    }
+}
 
 /// The encoding of request and response bodies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,8 +151,8 @@ impl Format {
 /// An authenticated Twirp request and its context.
 #[derive(Clone, Copy, Debug)]
 pub struct ApiRequest<'a> {
-    /// The Twirp method name, which is the last segment of the URL path.
-    pub method: &'a str,
+    /// The scheme and host at which the caller has reached the cluster, such as `https://example.com`.
+    pub public_url: &'a str,
     /// The encoding of the request and the response.
     pub format: Format,
     /// The encoded request body.
@@ -102,7 +170,7 @@ pub struct ApiRequest<'a> {
 }
 
 /// The action that the node must execute for a server API request.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Debug)]
 pub enum Call {
     /// Proposes a command through Raft. [`Responder::finish`] encodes the API response from the
     /// result.
@@ -118,43 +186,51 @@ pub enum Call {
     Send(SendData),
     /// Calls an RPC method on a participant's client.
     Rpc(rpc::Rpc),
-    /// A call of `AgentDispatchService`.
-    Dispatch(dispatch::DispatchCall),
-    /// A call of the `Ingress` service.
-    Ingress(ingress::IngressCall),
+    /// Performs a linearizable read, proposes the command if there is one, and responds from the state.
+    FromState(Option<Command>, StateResponder),
 }
 
-/// Decodes a request and checks that its token permits it.
-///
-/// # Errors
-///
-/// Returns the Twirp error to send to the caller.
-pub fn parse(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
-    match request.method {
-        "CreateRoom" => room::create_room(request, ids),
-        "ListRooms" => room::list_rooms(request),
-        "DeleteRoom" => room::delete_room(request),
-        "ListParticipants" => room::list_participants(request),
-        "GetParticipant" => room::get_participant(request),
-        "RemoveParticipant" => room::remove_participant(request),
-        "MutePublishedTrack" => room::mute_published_track(request),
-        "UpdateParticipant" => room::update_participant(request),
-        "UpdateSubscriptions" => room::update_subscriptions(request),
-        "SendData" => room::send_data(request),
-        "UpdateRoomMetadata" => room::update_room_metadata(request),
-        "MoveParticipant" | "ForwardParticipant" => room::move_or_forward(request, ids),
-        "PerformRpc" => rpc::perform(request, ids),
-        "CreateDispatch" => dispatch::create(request, ids),
-        "DeleteDispatch" => dispatch::delete(request),
-        "ListDispatch" => dispatch::list(request),
-        "CreateIngress" => ingress::create(request, ids),
-        "UpdateIngress" => ingress::update(request),
-        "DeleteIngress" => ingress::delete(request),
-        "ListIngress" => ingress::list(request),
-        other => Err(ApiError::new(
-            Code::BadRoute,
-            format!("no handler for method {other:?} of livekit.RoomService"),
-        )),
+/// The replicated state around a request's command.
+#[derive(Clone, Copy, Debug)]
+pub struct States<'a> {
+    /// The result of the linearizable read.
+    pub before: &'a State,
+    /// A state that includes the command, and possibly later ones.
+    pub after: &'a State,
+}
+
+type Respond = dyn FnOnce(&ApiRequest<'_>, States<'_>) -> Result<Vec<u8>, ApiError> + Send;
+
+/// Encodes the response of a [`Call::FromState`].
+pub struct StateResponder(Box<Respond>);
+
+impl StateResponder {
+    /// Encodes the response to `request`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `not_found` if the state lacks the request's subject.
+    pub fn finish(self, request: &ApiRequest<'_>, states: States<'_>) -> Result<Vec<u8>, ApiError> {
+        self.0(request, states)
+    }
+}
+
+impl fmt::Debug for StateResponder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StateResponder")
+    }
+}
+
+impl Call {
+    /// Returns a call whose response is the message that `respond` computes.
+    fn from_state<T: Described>(
+        command: Option<Command>,
+        respond: impl FnOnce(&ApiRequest<'_>, States<'_>) -> Result<T, ApiError> + Send + 'static,
+    ) -> Self {
+        let responder = StateResponder(Box::new(|request, states| {
+            Ok(request.format.write(&respond(request, states)?))
+        }));
+        Self::FromState(command, responder)
     }
 }
 

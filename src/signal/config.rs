@@ -174,6 +174,8 @@ pub struct SessionConfig {
     pub room_defaults: RoomOptions,
     /// Whether the server API may unmute tracks.
     pub remote_unmute: bool,
+    /// The URL that the Ingress API gives to encoders. `None` derives it from the API request.
+    pub whip_base_url: Option<String>,
     /// Whether participants may store data blobs.
     pub data_blobs: bool,
     /// Whether clients may publish data tracks.
@@ -240,6 +242,7 @@ impl SessionConfig {
                 sync_streams: false,
             },
             remote_unmute: false,
+            whip_base_url: None,
             data_blobs: false,
             data_tracks: true,
             revoke_tokens_on_removal: false,

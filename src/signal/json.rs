@@ -35,31 +35,23 @@ pub(crate) trait Described: prost::Message + Default {
     }
 }
 
+/// Lets the named messages of `livekit_protocol` be bodies of API requests and responses.
 macro_rules! describe {
     ($($message:ident)*) => {
-        $(impl Described for livekit_protocol::$message {
+        $(impl $crate::json::Described for livekit_protocol::$message {
             const NAME: &'static str = concat!("livekit.", stringify!($message));
         })*
 
         #[test]
         fn every_json_message_type_has_a_protobuf_descriptor() {
-            $(livekit_protocol::$message::descriptor();)*
+            $(<livekit_protocol::$message as $crate::json::Described>::descriptor();)*
         }
     };
 }
 
-describe! {
-    Room RoomConfiguration CreateRoomRequest UpdateRoomMetadataRequest
-    ListRoomsRequest ListRoomsResponse DeleteRoomRequest DeleteRoomResponse
-    ParticipantInfo ParticipantPermission RoomParticipantIdentity UpdateParticipantRequest
-    ListParticipantsRequest ListParticipantsResponse RemoveParticipantResponse
-    MoveParticipantRequest MoveParticipantResponse MuteRoomTrackRequest MuteRoomTrackResponse
-    UpdateSubscriptionsRequest UpdateSubscriptionsResponse SendDataRequest SendDataResponse
-    PerformRpcRequest PerformRpcResponse AgentDispatch CreateAgentDispatchRequest
-    DeleteAgentDispatchRequest ListAgentDispatchRequest ListAgentDispatchResponse WorkerMessage
-    IngressInfo CreateIngressRequest UpdateIngressRequest DeleteIngressRequest
-    ListIngressRequest ListIngressResponse
-}
+pub(crate) use describe;
+
+describe! { RoomConfiguration ParticipantPermission WorkerMessage }
 
 /// An error from decoding JSON into a message.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

@@ -154,23 +154,13 @@ fn room_service_call(bytes: &[u8]) {
     let Some((first, body)) = bytes.split_first() else {
         return;
     };
-    let methods = [
-        "CreateRoom",
-        "ListRooms",
-        "DeleteRoom",
-        "ListParticipants",
-        "GetParticipant",
-        "RemoveParticipant",
-        "MutePublishedTrack",
-        "UpdateParticipant",
-        "UpdateSubscriptions",
-        "SendData",
-        "UpdateRoomMetadata",
-    ];
+    let methods: Vec<_> = api::Method::all().collect();
+    let method = methods[usize::from(first >> 1) % methods.len()];
     let claims = Claims {
         video: Some(VideoGrant {
             room_create: true,
             room_list: true,
+            ingress_admin: true,
             room_admin: true,
             room: "room".to_owned(),
             ..VideoGrant::default()
@@ -179,7 +169,7 @@ fn room_service_call(bytes: &[u8]) {
     };
     let request = ApiRequest {
         viewers: &Default::default(),
-        method: methods[usize::from(first >> 1) % methods.len()],
+        public_url: "",
         format: if first & 1 == 0 {
             Format::Protobuf
         } else {
@@ -191,7 +181,7 @@ fn room_service_call(bytes: &[u8]) {
         request_id: None,
         now: UnixMillis(0),
     };
-    let _ = api::parse(&request, &mut IdSource::new([7; 32]));
+    let _ = method.parse(&request, &mut IdSource::new([7; 32]));
 }
 
 fn log_entry(bytes: &[u8]) {

@@ -14,7 +14,7 @@ use flotilla_model::id::{Identity, RequestId};
 use flotilla_model::room::Room;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
 use flotilla_signal::api::{
-    self, ApiError, ApiRequest, Call, Code, Format, Query, SendData, dispatch, ingress,
+    ApiError, ApiRequest, Call, Code, Format, Method, Query, SendData, States,
 };
 use flotilla_signal::convert::participant_info;
 use flotilla_signal::id_source::IdSource;
@@ -26,13 +26,13 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
-use super::{Shared, bearer, whip};
+use super::{Shared, bearer, header_text};
 use crate::audience::service::ViewerList;
 use crate::executor::Durability;
 use crate::mesh::Unreachable;
 use crate::proposal::new_request;
 use crate::receipt::Pending;
-use crate::telemetry::{known_label, status_label};
+use crate::telemetry::status_label;
 
 /// How long an API request waits for a moved participant to join its new room.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,13 +62,13 @@ async fn call(
     }
     let started = Instant::now();
     let mut parts = path.split('/').filter(|part| !part.is_empty());
-    let (service, method) = (
-        parts.next().unwrap_or_default(),
-        parts.next().unwrap_or_default(),
-    );
-    let result = answer(&shared, service, method, &headers, body).await;
-    let (name, methods) = service_of(method);
-    let label = known_label(method, methods);
+    let service = parts.next().unwrap_or_default();
+    let method = Method::find(service, parts.next().unwrap_or_default());
+    let (name, label) = match &method {
+        Ok(method) => (method.service, method.name),
+        Err(_) => ("RoomService", "other"),
+    };
+    let result = answer(&shared, method, &headers, body).await;
     let (status, code) = match &result {
         Ok(_) => ("success", 200),
         Err(error) => ("failure", error.status()),
@@ -89,17 +89,6 @@ async fn call(
     }
 }
 
-/// Returns the name of the Twirp service that defines `method`, and all methods of that service.
-fn service_of(method: &str) -> (&'static str, &'static [&'static str]) {
-    if dispatch::METHODS.contains(&method) {
-        ("AgentDispatchService", dispatch::METHODS)
-    } else if ingress::METHODS.contains(&method) {
-        ("Ingress", ingress::METHODS)
-    } else {
-        ("RoomService", api::room::METHODS)
-    }
-}
-
 fn respond(status: u16, content_type: &'static str, body: Body) -> Response {
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let content_type = HeaderValue::from_static(content_type);
@@ -108,14 +97,12 @@ fn respond(status: u16, content_type: &'static str, body: Body) -> Response {
 
 async fn answer(
     shared: &Shared,
-    service: &str,
-    method: &str,
+    method: Result<Method, ApiError>,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<(Format, Body), ApiError> {
-    let route = format!("POST /twirp/{service}/{method}");
     // Authenticate before reading the body.
-    let (format, claims) = match admit(shared, (service, method), &route, headers).await {
+    let (method, format, claims) = match admit(shared, method, headers).await {
         Ok(admitted) => admitted,
         Err(error) => {
             discard(body);
@@ -131,9 +118,9 @@ async fn answer(
     })?;
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
-    let request_id = request_id(headers, &claims, method);
+    let request_id = request_id(headers, &claims, method.name);
     let request = ApiRequest {
-        method,
+        public_url: &public_url(shared, headers),
         format,
         body: &body,
         claims: &claims,
@@ -145,8 +132,7 @@ async fn answer(
             .hub
             .with_rooms(|rooms, _| rooms.viewer_counts()),
     };
-    let call =
-        api::parse(&request, &mut IdSource::new(seed)).map_err(|error| error.with_route(&route))?;
+    let call = method.parse(&request, &mut IdSource::new(seed))?;
     let id = request_id.unwrap_or_else(new_request);
     let body = match call {
         Call::Propose { command, answer } => {
@@ -167,23 +153,18 @@ async fn answer(
             })?;
             body
         }
-        Call::Dispatch(call) => {
+        Call::FromState(command, responder) => {
             let before = read(shared).await?;
-            if let Some(command) = call.command.clone() {
+            if let Some(command) = command {
                 execute(shared, headers, id, command)
                     .await?
                     .map_err(|error| ApiError::from(&error))?;
             }
-            call.finish(&request, &before, &shared.group.state())
-        }
-        Call::Ingress(call) => {
-            if let Some(command) = call.command.clone() {
-                execute(shared, headers, id, command)
-                    .await?
-                    .map_err(|error| ApiError::from(&error))?;
-            }
-            let url = whip::ingress_url(shared, headers);
-            call.finish(&request, &*read(shared).await?, &url)?
+            let states = States {
+                before: &before,
+                after: &shared.group.state(),
+            };
+            responder.finish(&request, states)?
         }
         Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
         Call::Read(query) => return Ok((format, run_query(shared, &query).await?)),
@@ -248,31 +229,32 @@ impl From<Unreachable> for ApiError {
     }
 }
 
-/// Validates the request's path and access token. Returns the body's format and the token's claims.
+/// Validates the request's path, content type and access token.
 async fn admit(
     shared: &Shared,
-    (service, method): (&str, &str),
-    route: &str,
+    method: Result<Method, ApiError>,
     headers: &HeaderMap,
-) -> Result<(Format, Claims), ApiError> {
-    if let Some(name @ ("Egress" | "SIP")) = service.strip_prefix("livekit.") {
+) -> Result<(Method, Format, Claims), ApiError> {
+    // Only an authenticated caller learns that a service is missing.
+    if matches!(&method, Err(error) if error.code == Code::Unavailable) {
         shared.verify(bearer(headers)).await?;
-        let text = format!("Flotilla has no {name} service");
-        return Err(ApiError::new(Code::Unavailable, text));
     }
-    if service.strip_prefix("livekit.") != Some(service_of(method).0) {
-        return Err(ApiError::no_route(route));
-    }
-    let header = |name| {
-        headers
-            .get(name)
-            .and_then(|value: &HeaderValue| value.to_str().ok())
-            .unwrap_or_default()
-    };
-    let format =
-        Format::of(header(header::CONTENT_TYPE)).map_err(|error| error.with_route(route))?;
-    let claims = shared.verify(bearer(headers)).await?;
-    Ok((format, claims))
+    let method = method?;
+    let content_type = header_text(headers, header::CONTENT_TYPE).unwrap_or_default();
+    let format = Format::of(content_type).map_err(|error| {
+        let Method { service, name, .. } = method;
+        error.with_route(&format!("POST /twirp/livekit.{service}/{name}"))
+    })?;
+    Ok((method, format, shared.verify(bearer(headers)).await?))
+}
+
+/// Returns the scheme and host at which the caller has reached the cluster.
+fn public_url(shared: &Shared, headers: &HeaderMap) -> String {
+    let own = shared.region_url.replacen("ws", "http", 1);
+    let (own_scheme, own_host) = own.split_once("://").unwrap_or(("http", &own));
+    let scheme = header_text(headers, "x-forwarded-proto").unwrap_or(own_scheme);
+    let host = header_text(headers, header::HOST).unwrap_or(own_host);
+    format!("{scheme}://{host}")
 }
 
 /// Deliberately injected bug for tests: strips the token revocation from a command, if enabled in

@@ -32,7 +32,7 @@ use tower_http::cors::CorsLayer;
 
 use super::body::BodyError;
 use super::forward::Forwarded;
-use super::{ELECTION_WAIT_MAX, Shared, bearer, discard, rtc, text};
+use super::{ELECTION_WAIT_MAX, Shared, bearer, discard, header_text, rtc, text};
 use crate::executor::Durability;
 use crate::inbox::Message;
 use crate::proposal::new_request;
@@ -77,20 +77,6 @@ async fn announce_media_type(request: Request, next: Next) -> Response {
         (response.headers_mut()).insert(name, HeaderValue::from_static(SDP));
     }
     response
-}
-
-/// Returns the URL that the Ingress API gives to encoders. `headers` are those of the API request.
-pub(super) fn ingress_url(shared: &Shared, headers: &HeaderMap) -> String {
-    if let Some(url) = &shared.config.services.whip_base_url {
-        return url.clone();
-    }
-    let own = shared.region_url.replacen("ws", "http", 1);
-    let (own_scheme, own_host) = own.split_once("://").unwrap_or(("http", &own));
-    let scheme = value(headers, "x-forwarded-proto").unwrap_or(own_scheme);
-    format!(
-        "{scheme}://{}/w",
-        value(headers, "host").unwrap_or(own_host)
-    )
 }
 
 async fn handle(
@@ -201,7 +187,7 @@ async fn create(
         sdp,
         sections: checked.sections(),
         publisher: parameters.publisher,
-        user_agent: value(&parts.headers, "user-agent").unwrap_or_default(),
+        user_agent: header_text(&parts.headers, "user-agent").unwrap_or_default(),
     };
     let connect = caller.join(offer, &shared.sessions.config)?;
     check_playback(shared, &connect).await?;
@@ -359,7 +345,7 @@ async fn patch(
     body: Body,
 ) -> Result<Response, HttpError> {
     let fragment = read(shared, &parts.headers, FRAGMENT, body).await?;
-    let Some(if_match) = value(&parts.headers, "if-match").map(str::to_owned) else {
+    let Some(if_match) = header_text(&parts.headers, "if-match").map(str::to_owned) else {
         let text = "If-Match is missing: send the ETag, or * to restart ICE";
         return Err(HttpError::new(428, text));
     };
@@ -390,7 +376,7 @@ async fn read(
     media_type: &str,
     body: Body,
 ) -> Result<String, HttpError> {
-    let given = value(headers, "content-type").unwrap_or_default();
+    let given = header_text(headers, "content-type").unwrap_or_default();
     let given = given.split(';').next().unwrap_or_default().trim();
     if !given.eq_ignore_ascii_case(media_type) {
         discard(body);
@@ -460,8 +446,4 @@ fn links(server: &IceServer) -> impl Iterator<Item = HeaderValue> {
             .ok()
     };
     server.urls.iter().filter_map(link)
-}
-
-fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name)?.to_str().ok()
 }

@@ -487,6 +487,7 @@ fn session_config(start: &Start) -> SessionConfig {
             .clone()
             .unwrap_or(defaults.enabled_codecs),
         remote_unmute: room.enable_remote_unmute,
+        whip_base_url: config.services.whip_base_url.clone(),
         data_blobs: config.data_blobs,
         data_tracks: config.services.data_tracks,
         revoke_tokens_on_removal: config.services.revoke_tokens_on_removal,

@@ -3,32 +3,41 @@
 
 use flotilla_model::State;
 use flotilla_model::agent::{AgentCommand, Job, JobPhase, JobView};
-use flotilla_model::command::Command;
 use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
 
-use super::{ApiError, ApiRequest, Call, Code, check_size};
+use super::{ApiError, ApiRequest, Call, Code, Service, check_size};
 use crate::convert::{job_in_room, nanos};
 use crate::id_source::IdSource;
+use crate::json::describe;
 use crate::room_config::agent_request;
 
-/// The method names of `AgentDispatchService`.
-pub const METHODS: &[&str] = &["CreateDispatch", "DeleteDispatch", "ListDispatch"];
+pub(super) const SERVICE: Service = Service {
+    name: "AgentDispatchService",
+    methods: &[
+        ("CreateDispatch", create),
+        ("DeleteDispatch", delete),
+        ("ListDispatch", list),
+    ],
+};
+
+describe! {
+    AgentDispatch CreateAgentDispatchRequest DeleteAgentDispatchRequest
+    ListAgentDispatchRequest ListAgentDispatchResponse
+}
+
 /// Maximum length of a deployment name, as in LiveKit.
 const DEPLOYMENT_BYTES_MAX: usize = 64;
 
-/// A decoded `AgentDispatchService` request.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DispatchCall {
+/// The dispatches that a request names.
+struct Selection {
     room: RoomName,
     /// The id of the agent dispatch. An empty id selects all dispatches of the room.
     id: DispatchId,
-    /// The command to propose, or `None` for `ListDispatch`.
-    pub command: Option<Command>,
 }
 
-pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::CreateAgentDispatchRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     check_deployment(&body.deployment)?;
@@ -53,11 +62,7 @@ pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Cal
             attributes: body.attributes,
         }),
     };
-    Ok(Call::Dispatch(DispatchCall {
-        room,
-        id,
-        command: Some(command.into()),
-    }))
+    Ok(Selection { room, id }.propose(command))
 }
 
 /// Applies LiveKit's rules for deployment names.
@@ -69,42 +74,42 @@ fn check_deployment(name: &str) -> Result<(), ApiError> {
     check_size("deployment name", name.len(), DEPLOYMENT_BYTES_MAX)
 }
 
-pub(super) fn delete(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn delete(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::DeleteAgentDispatchRequest = request.read()?;
     let (room, id) = (
         request.require_admin(&body.room)?,
         DispatchId(body.dispatch_id),
     );
-    let command = Some(AgentCommand::DeleteDispatch(room.clone(), id.clone()).into());
-    Ok(Call::Dispatch(DispatchCall { room, id, command }))
+    let command = AgentCommand::DeleteDispatch(room.clone(), id.clone());
+    Ok(Selection { room, id }.propose(command))
 }
 
-pub(super) fn list(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+/// Handles `ListDispatch`, which returns an empty list for an unknown id.
+fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::ListAgentDispatchRequest = request.read()?;
-    Ok(Call::Dispatch(DispatchCall {
+    let selection = Selection {
         room: request.require_admin(&body.room)?,
         id: body.dispatch_id.into(),
-        command: None,
+    };
+    Ok(Call::from_state(None, move |request, states| {
+        Ok(proto::ListAgentDispatchResponse {
+            agent_dispatches: selection.find(request, states.after),
+        })
     }))
 }
 
-impl DispatchCall {
-    /// Encodes the API response from the replicated state before and after the command.
-    /// `ListDispatch` returns an empty list for an unknown dispatch id.
-    #[must_use]
-    pub fn finish(&self, request: &ApiRequest<'_>, before: &State, after: &State) -> Vec<u8> {
-        let mut found = self.find(request, after);
-        if self.command.is_none() {
-            return request.format.write(&proto::ListAgentDispatchResponse {
-                agent_dispatches: found,
-            });
-        }
-        let dispatch = found.pop().unwrap_or_else(|| {
-            let mut deleted = self.find(request, before).pop().unwrap_or_default();
-            (deleted.id, deleted.room) = (self.id.to_string(), self.room.to_string());
-            deleted
-        });
-        request.format.write(&dispatch)
+impl Selection {
+    /// Proposes `command`, and responds with the dispatch. A deleted one is shown as it was before.
+    fn propose(self, command: AgentCommand) -> Call {
+        Call::from_state(Some(command.into()), move |request, states| {
+            let find = |state| self.find(request, state).pop();
+            let found = find(states.after).or_else(|| find(states.before));
+            Ok(proto::AgentDispatch {
+                id: self.id.to_string(),
+                room: self.room.to_string(),
+                ..found.unwrap_or_default()
+            })
+        })
     }
 
     fn find(&self, request: &ApiRequest<'_>, state: &State) -> Vec<proto::AgentDispatch> {

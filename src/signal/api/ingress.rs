@@ -13,32 +13,30 @@ use flotilla_model::track::Kind;
 use livekit_protocol as proto;
 use proto::ingress_state::Status;
 
-use super::{ApiError, ApiRequest, Call, Code, check_size};
+use super::{ApiError, ApiRequest, Call, Code, Service, check_size};
 use crate::convert::{self, nanos};
 use crate::id_source::{IdSource, format_sid};
+use crate::json::describe;
 
-/// The method names of the `Ingress` service.
-pub const METHODS: &[&str] = &[
-    "CreateIngress",
-    "UpdateIngress",
-    "ListIngress",
-    "DeleteIngress",
-];
+pub(super) const SERVICE: Service = Service {
+    name: "Ingress",
+    methods: &[
+        ("CreateIngress", create),
+        ("UpdateIngress", update),
+        ("ListIngress", list),
+        ("DeleteIngress", delete),
+    ],
+};
+
+describe! {
+    IngressInfo CreateIngressRequest UpdateIngressRequest DeleteIngressRequest
+    ListIngressRequest ListIngressResponse
+}
+
 const ID_PREFIX: &str = "IN_";
 /// A stream key is the id's 12 letters and 24 random ones, which are 120 bits.
 const KEY_LEN: usize = 36;
 const SECRET_LEN: usize = 24;
-
-/// A decoded request of the `Ingress` service.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct IngressCall {
-    /// The ingress. An empty id selects all.
-    id: IngressId,
-    /// The room whose ingresses to list. An empty name selects all.
-    room: String,
-    /// The command to propose, or `None` for `ListIngress`.
-    pub command: Option<Command>,
-}
 
 /// Returns whether a credential has the form of a stream key. An access token is longer.
 #[must_use]
@@ -55,7 +53,7 @@ pub fn with_key<'a>(state: &'a State, key: &str) -> Option<&'a Arc<Ingress>> {
     equal.is_ok().then_some(ingress)
 }
 
-pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|grant| grant.ingress_admin)?;
     let body: proto::CreateIngressRequest = request.read()?;
     if body.input_type != proto::IngressInput::WhipInput as i32 {
@@ -91,7 +89,7 @@ pub(super) fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Cal
     Ok(propose(id, command))
 }
 
-pub(super) fn update(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn update(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|grant| grant.ingress_admin)?;
     let body: proto::UpdateIngressRequest = request.read()?;
     let id = IngressId(body.ingress_id.clone());
@@ -99,28 +97,61 @@ pub(super) fn update(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     Ok(propose(id, command))
 }
 
-pub(super) fn delete(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn delete(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|grant| grant.ingress_admin)?;
     let id = IngressId(request.read::<proto::DeleteIngressRequest>()?.ingress_id);
     Ok(propose(id.clone(), IngressCommand::Delete(id)))
 }
 
-pub(super) fn list(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|grant| grant.ingress_admin)?;
     let body: proto::ListIngressRequest = request.read()?;
-    Ok(Call::Ingress(IngressCall {
-        id: body.ingress_id.into(),
-        room: body.room_name,
-        command: None,
+    Ok(Call::from_state(None, move |request, states| {
+        let state = states.after;
+        let items = if body.ingress_id.is_empty() {
+            state
+                .ingresses()
+                .values()
+                .filter(|one| !one.is_deleted)
+                .filter(|one| body.room_name.is_empty() || one.settings.room.0 == body.room_name)
+                .map(|one| current_info(request, state, one))
+                .collect()
+        } else {
+            let named = state
+                .ingress(&body.ingress_id.into())
+                .filter(|one| !one.is_deleted);
+            vec![current_info(request, state, named.ok_or_else(not_found)?)]
+        };
+        Ok(proto::ListIngressResponse {
+            items,
+            next_page_token: None,
+        })
     }))
 }
 
+/// Proposes `command`, and responds with the ingress or its tombstone.
 fn propose(id: IngressId, command: IngressCommand) -> Call {
-    Call::Ingress(IngressCall {
-        id,
-        room: String::new(),
-        command: Some(Command::Ingress(Box::new(command))),
-    })
+    Call::from_state(
+        Some(Command::Ingress(Box::new(command))),
+        move |request, states| {
+            let ingress = states.after.ingress(&id).ok_or_else(not_found)?;
+            Ok(current_info(request, states.after, ingress))
+        },
+    )
+}
+
+fn not_found() -> ApiError {
+    ApiError::rejected(&Rejection::IngressNotFound)
+}
+
+/// Describes an ingress with its stream's state, and the URL to which encoders connect.
+fn current_info(request: &ApiRequest<'_>, state: &State, ingress: &Ingress) -> proto::IngressInfo {
+    let active = state.publisher_of(ingress);
+    let configured = request.config.whip_base_url.clone();
+    proto::IngressInfo {
+        url: configured.unwrap_or_else(|| format!("{}/w", request.public_url)),
+        ..info(ingress, active.map(|(room, one)| state_of(&room.sid, one)))
+    }
 }
 
 fn settings(
@@ -178,46 +209,6 @@ fn settings(
         video: (given.video).map(|track| (track.name, convert::source(track.source))),
         is_enabled: given.enabled,
     })
-}
-
-impl IngressCall {
-    /// Encodes the response from the state after the command. `url` is where encoders connect.
-    ///
-    /// # Errors
-    /// Returns `not_found` if `ListIngress` names an unknown ingress.
-    pub fn finish(
-        &self,
-        request: &ApiRequest<'_>,
-        state: &State,
-        url: &str,
-    ) -> Result<Vec<u8>, ApiError> {
-        let info = |ingress: &Arc<Ingress>| {
-            let active = state.publisher_of(ingress);
-            proto::IngressInfo {
-                url: url.to_owned(),
-                ..info(ingress, active.map(|(room, one)| state_of(&room.sid, one)))
-            }
-        };
-        let named = state.ingress(&self.id);
-        let not_found = || ApiError::rejected(&Rejection::IngressNotFound);
-        if self.command.is_some() {
-            return Ok(request.format.write(&info(named.ok_or_else(not_found)?)));
-        }
-        let items = if self.id.as_str().is_empty() {
-            let all = state.ingresses();
-            let in_room = |one: &Ingress| self.room.is_empty() || one.settings.room.0 == self.room;
-            let listed = all.values().filter(|one| !one.is_deleted && in_room(one));
-            listed.map(info).collect()
-        } else {
-            vec![info(
-                named.filter(|one| !one.is_deleted).ok_or_else(not_found)?,
-            )]
-        };
-        Ok(request.format.write(&proto::ListIngressResponse {
-            items,
-            next_page_token: None,
-        }))
-    }
 }
 
 /// Returns the `ingress_info` of a webhook event. `end` is set for `ingress_ended`.

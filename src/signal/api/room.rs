@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_model::State;
-use flotilla_model::command::{Command, Outcome, ParticipantUpdate, Rejection, Reply};
+use flotilla_model::command::{Command, CreateRoom, Outcome, ParticipantUpdate, Rejection, Reply};
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::limit;
 use flotilla_model::participant::LeaveReason;
@@ -14,13 +14,44 @@ use flotilla_model::room::Room;
 use livekit_protocol as proto;
 use prost::Message as _;
 
-use super::{ApiError, ApiRequest, Call, Code, Format, check_size, identity};
+use super::{ApiError, ApiRequest, Call, Code, Format, Service, check_size, identity, rpc};
 use crate::config::RoomTemplate;
 use crate::convert;
 use crate::data::{DataOut, content};
 use crate::id_source::IdSource;
+use crate::json::describe;
 use crate::media::Channel;
 use crate::session::CommitError;
+
+pub(super) const SERVICE: Service = Service {
+    name: "RoomService",
+    methods: &[
+        ("CreateRoom", create_room),
+        ("ListRooms", list_rooms),
+        ("DeleteRoom", delete_room),
+        ("ListParticipants", list_participants),
+        ("GetParticipant", get_participant),
+        ("RemoveParticipant", remove_participant),
+        ("MutePublishedTrack", mute_published_track),
+        ("UpdateParticipant", update_participant),
+        ("UpdateSubscriptions", update_subscriptions),
+        ("SendData", send_data),
+        ("UpdateRoomMetadata", update_room_metadata),
+        ("MoveParticipant", move_participant),
+        ("ForwardParticipant", forward_participant),
+        ("PerformRpc", rpc::perform),
+    ],
+};
+
+describe! {
+    Room CreateRoomRequest UpdateRoomMetadataRequest
+    ListRoomsRequest ListRoomsResponse DeleteRoomRequest DeleteRoomResponse
+    ParticipantInfo RoomParticipantIdentity UpdateParticipantRequest
+    ListParticipantsRequest ListParticipantsResponse RemoveParticipantResponse
+    MoveParticipantRequest MoveParticipantResponse MuteRoomTrackRequest MuteRoomTrackResponse
+    UpdateSubscriptionsRequest UpdateSubscriptionsResponse SendDataRequest SendDataResponse
+    PerformRpcRequest PerformRpcResponse
+}
 
 /// Encodes the response to a `RoomService` request from the result of its Raft command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -122,24 +153,6 @@ pub struct SendData {
     request: proto::SendDataRequest,
 }
 
-/// The method names of `RoomService`.
-pub const METHODS: &[&str] = &[
-    "CreateRoom",
-    "ListRooms",
-    "DeleteRoom",
-    "ListParticipants",
-    "GetParticipant",
-    "RemoveParticipant",
-    "MutePublishedTrack",
-    "UpdateParticipant",
-    "UpdateSubscriptions",
-    "SendData",
-    "UpdateRoomMetadata",
-    "ForwardParticipant",
-    "MoveParticipant",
-    "PerformRpc",
-];
-
 impl ApiRequest<'_> {
     fn propose(&self, command: Command, kind: ResponseKind) -> Call {
         let format = self.format;
@@ -175,7 +188,7 @@ impl ApiRequest<'_> {
 }
 
 /// Handles `CreateRoom`. An existing room keeps its options and metadata, as in LiveKit.
-pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let body: proto::CreateRoomRequest = request.read()?;
     let (name, preset) = (
@@ -205,10 +218,33 @@ pub(super) fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Resul
     Ok(request.propose(command.with_setup(template.setup), request.room_response()))
 }
 
+fn move_participant(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+    transfer(request, ids, |room, identity, destination| {
+        Command::MoveParticipant {
+            room,
+            identity,
+            destination,
+        }
+    })
+}
+
+fn forward_participant(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+    let forwarded_sid = ids.participant();
+    transfer(request, ids, |room, identity, destination| {
+        Command::ForwardParticipant {
+            room,
+            identity,
+            destination,
+            forwarded_sid,
+        }
+    })
+}
+
 /// Handles `MoveParticipant` and `ForwardParticipant`, whose messages have the same fields.
-pub(super) fn move_or_forward(
+fn transfer(
     request: &ApiRequest<'_>,
     ids: &mut IdSource,
+    command: impl FnOnce(RoomName, Identity, Box<CreateRoom>) -> Command,
 ) -> Result<Call, ApiError> {
     let body: proto::MoveParticipantRequest = request.read()?;
     let (room, identity) = (
@@ -224,30 +260,17 @@ pub(super) fn move_or_forward(
         ));
     }
     let kind = ResponseKind::Transfer(destination.name.clone(), identity.clone());
-    let destination = Box::new(destination);
-    let command = match request.method {
-        "MoveParticipant" => Command::MoveParticipant {
-            room,
-            identity,
-            destination,
-        },
-        _ => Command::ForwardParticipant {
-            room,
-            identity,
-            destination,
-            forwarded_sid: ids.participant(),
-        },
-    };
+    let command = command(room, identity, Box::new(destination));
     Ok(request.propose(command, kind))
 }
 
-pub(super) fn list_rooms(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn list_rooms(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_list)?;
     let body: proto::ListRoomsRequest = request.read()?;
     Ok(request.read_state(QueryKind::Rooms(body.names, request.room_writer())))
 }
 
-pub(super) fn delete_room(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn delete_room(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let body: proto::DeleteRoomRequest = request.read()?;
     if body.room.is_empty() {
@@ -257,13 +280,13 @@ pub(super) fn delete_room(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
     Ok(request.propose(Command::DeleteRoom { room }, ResponseKind::DeleteRoom))
 }
 
-pub(super) fn list_participants(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn list_participants(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::ListParticipantsRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     Ok(request.read_state(QueryKind::Participants(room)))
 }
 
-pub(super) fn get_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn get_participant(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::RoomParticipantIdentity = request.read()?;
     let room = request.require_admin(&body.room)?;
     Ok(request.read_state(QueryKind::Participant(room, identity(&body.identity)?)))
@@ -273,7 +296,7 @@ pub(super) fn get_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError
 ///
 /// Without that field, tokens stay valid unless `room.revoke_tokens_on_removal` is set.
 /// A revocation applies even if the participant is absent and the response is `not_found`.
-pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn remove_participant(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::RoomParticipantIdentity = request.read()?;
     let room = request.require_admin(&body.room)?;
     let identity = identity(&body.identity)?;
@@ -297,7 +320,7 @@ pub(super) fn remove_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
     Ok(request.propose(leave, ResponseKind::RemoveParticipant))
 }
 
-pub(super) fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn mute_published_track(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::MuteRoomTrackRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     if !body.muted && !request.config.remote_unmute {
@@ -315,7 +338,7 @@ pub(super) fn mute_published_track(request: &ApiRequest<'_>) -> Result<Call, Api
     Ok(request.propose(command, ResponseKind::Muted))
 }
 
-pub(super) fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn update_participant(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::UpdateParticipantRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     let limits = &request.config.limits;
@@ -337,7 +360,7 @@ pub(super) fn update_participant(request: &ApiRequest<'_>) -> Result<Call, ApiEr
     Ok(request.propose(command, ResponseKind::Participant))
 }
 
-pub(super) fn update_subscriptions(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn update_subscriptions(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::UpdateSubscriptionsRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     let of_participants = body
@@ -359,7 +382,7 @@ pub(super) fn update_subscriptions(request: &ApiRequest<'_>) -> Result<Call, Api
     Ok(request.propose(command, ResponseKind::Subscriptions))
 }
 
-pub(super) fn update_room_metadata(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn update_room_metadata(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::UpdateRoomMetadataRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     request.check_metadata(&body.metadata)?;
@@ -370,7 +393,7 @@ pub(super) fn update_room_metadata(request: &ApiRequest<'_>) -> Result<Call, Api
     Ok(request.propose(command, request.room_response()))
 }
 
-pub(super) fn send_data(request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+fn send_data(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::SendDataRequest = request.read()?;
     let room = request.require_admin(&body.room)?;
     let nonce = match body.nonce.len() {

@@ -1,6 +1,5 @@
 //! Tests the server API, from Twirp request to response.
 
-use super::room::METHODS;
 use super::*;
 use crate::data::inspect;
 use crate::media::Channel;
@@ -18,7 +17,28 @@ fn admin() -> Claims {
     video.room_admin = true;
     video.room_create = true;
     video.room_list = true;
+    video.ingress_admin = true;
     claims
+}
+
+fn request<'a>(config: &'a SessionConfig, claims: &'a Claims, body: &'a [u8]) -> ApiRequest<'a> {
+    static NO_VIEWERS: BTreeMap<RoomName, u32> = BTreeMap::new();
+    ApiRequest {
+        viewers: &NO_VIEWERS,
+        public_url: "https://example.com",
+        format: Format::Json,
+        body,
+        claims,
+        config,
+        request_id: None,
+        now: WALL,
+    }
+}
+
+/// Parses a call of `RoomService`, or of the service that `method` names before a slash.
+fn parse(method: &str, request: &ApiRequest<'_>) -> Result<Call, ApiError> {
+    let (service, name) = method.split_once('/').unwrap_or(("RoomService", method));
+    Method::find(&format!("livekit.{service}"), name)?.parse(request, &mut IdSource::new([9; 32]))
 }
 
 fn call_with(
@@ -27,18 +47,10 @@ fn call_with(
     method: &str,
     body: &serde_json::Value,
 ) -> Result<Call, ApiError> {
-    let body = body.to_string();
-    let request = ApiRequest {
-        viewers: &Default::default(),
+    parse(
         method,
-        format: Format::Json,
-        body: body.as_bytes(),
-        claims,
-        config,
-        request_id: None,
-        now: WALL,
-    };
-    parse(&request, &mut IdSource::new([9; 32]))
+        &request(config, claims, body.to_string().as_bytes()),
+    )
 }
 
 fn call(method: &str, body: &serde_json::Value) -> Result<Call, ApiError> {
@@ -68,6 +80,17 @@ fn run(
         }
         Call::Read(query) => query.run(&world.state)?,
         Call::Send(send) => send.finish(),
+        Call::FromState(command, responder) => {
+            let before = world.state.clone();
+            if let Some(command) = command {
+                apply(world, command).map_err(|error| ApiError::from(&error))?;
+            }
+            let states = States {
+                before: &before,
+                after: &world.state,
+            };
+            responder.finish(&request(&config(), &admin(), &[]), states)?
+        }
         other => panic!("{other:?} needs a node"),
     };
     Ok(serde_json::from_slice(&bytes).expect("JSON"))
@@ -223,18 +246,66 @@ fn api_methods_reject_tokens_without_the_required_grant() {
 }
 
 #[test]
-fn every_declared_twirp_method_has_a_handler() {
-    for method in METHODS {
-        let answer = call(method, &json!({}));
-        let is_unknown = matches!(&answer, Err(error) if error.code == Code::BadRoute);
-        assert!(!is_unknown, "{method}");
+fn every_declared_twirp_method_has_a_handler_that_needs_a_grant() {
+    for Method { service, name, .. } in Method::all() {
+        let path = format!("{service}/{name}");
+        let refused = call_with(&config(), &claims("guest"), &path, &json!({}));
+        assert_eq!(
+            refused.expect_err(name).code,
+            Code::Unauthenticated,
+            "{name}"
+        );
     }
+}
+
+#[test]
+fn ingress_can_be_created_updated_listed_and_deleted() {
+    let mut world = World::new();
+    let mut run = |method, body| run(&mut world, &format!("Ingress/{method}Ingress"), body);
+    let body = json!({"input_type": "WHIP_INPUT", "participant_identity": "obs"});
+    let created = run("Create", body).expect("created");
+    assert_eq!(created["url"], "https://example.com/w");
+    let named = json!({"ingress_id": created["ingress_id"], "room_name": "show"});
+    let updated = run("Update", named.clone()).expect("updated");
+    assert_eq!(updated["stream_key"], created["stream_key"]);
+    for (room, items) in [("show", json!([updated])), ("other", json!([]))] {
+        assert_eq!(
+            run("List", json!({"room_name": room})).expect("listed")["items"],
+            items
+        );
+    }
+    assert_eq!(
+        run("Delete", named.clone()).expect("deleted")["room_name"],
+        "show"
+    );
+    assert_eq!(run("List", json!({})).expect("listed")["items"], json!([]));
+    for method in ["List", "Update", "Delete"] {
+        let gone = ApiError::new(Code::NotFound, "ingress does not exist");
+        assert_eq!(run(method, named.clone()), Err(gone));
+    }
+}
+
+#[test]
+fn deleted_dispatch_is_returned_as_it_was() {
+    let mut world = World::new();
+    let mut run = |method, body| {
+        run(&mut world, &format!("AgentDispatchService/{method}"), body).expect(method)
+    };
+    let created = run(
+        "CreateDispatch",
+        json!({"room": "room", "agent_name": "bot"}),
+    );
+    let named = json!({"room": "room", "dispatch_id": created["id"]});
+    assert_eq!(run("DeleteDispatch", named.clone()), created);
+    assert_eq!(run("ListDispatch", named)["agent_dispatches"], json!([]));
 }
 
 #[test]
 fn invalid_requests_return_the_matching_twirp_code() {
     for (method, body, code) in [
         ("Nothing", json!({}), Code::BadRoute),
+        ("Ingress/CreateRoom", json!({}), Code::BadRoute),
+        ("SIP/ListSIPTrunk", json!({}), Code::Unavailable),
         ("MoveParticipant", json!({}), Code::Unauthenticated),
         ("CreateRoom", json!([]), Code::Malformed),
         ("CreateRoom", json!({}), Code::InvalidArgument),
@@ -287,7 +358,7 @@ fn content_type_selects_json_or_protobuf() {
     };
     let request = ApiRequest {
         viewers: &Default::default(),
-        method: "CreateRoom",
+        public_url: "",
         format: Format::Protobuf,
         body: &body.encode_to_vec(),
         claims: &admin(),
@@ -295,7 +366,7 @@ fn content_type_selects_json_or_protobuf() {
         request_id: None,
         now: WALL,
     };
-    let call = parse(&request, &mut IdSource::new([9; 32])).expect("understood");
+    let call = parse("CreateRoom", &request).expect("understood");
     let Call::Propose {
         command, answer, ..
     } = call
@@ -410,7 +481,7 @@ fn data_message_size_limit_applies_to_the_whole_encoded_packet() {
         };
         let request = ApiRequest {
             viewers: &Default::default(),
-            method: "SendData",
+            public_url: "",
             format: Format::Protobuf,
             body: &body.encode_to_vec(),
             claims: &admin(),
@@ -418,7 +489,7 @@ fn data_message_size_limit_applies_to_the_whole_encoded_packet() {
             request_id: Some(RequestId(5)),
             now: WALL,
         };
-        let Ok(Call::Send(send)) = parse(&request, &mut IdSource::new([9; 32])) else {
+        let Ok(Call::Send(send)) = parse("SendData", &request) else {
             panic!("a message");
         };
         send.message(world.room(), Vec::new())
@@ -455,18 +526,13 @@ fn twirp_bad_route_error_contains_the_url_path() {
 proptest! {
     #[test]
     fn api_parser_never_panics_on_arbitrary_request_bodies(
-        method in 0..11usize,
+        method in proptest::sample::select(Method::all().collect::<Vec<_>>()),
         body in proptest::collection::vec(any::<u8>(), 0..100),
         json in any::<bool>(),
     ) {
-        let methods = [
-            "CreateRoom", "ListRooms", "DeleteRoom", "ListParticipants", "GetParticipant",
-            "RemoveParticipant", "MutePublishedTrack", "UpdateParticipant", "UpdateSubscriptions",
-            "SendData", "UpdateRoomMetadata",
-        ];
         let request = ApiRequest {
-viewers: &Default::default(),
-            method: methods[method],
+            viewers: &Default::default(),
+            public_url: "",
             format: if json { Format::Json } else { Format::Protobuf },
             body: &body,
             claims: &admin(),
@@ -474,6 +540,6 @@ viewers: &Default::default(),
             request_id: None,
             now: WALL,
         };
-        let _ = parse(&request, &mut IdSource::new([9; 32]));
+        let _ = method.parse(&request, &mut IdSource::new([9; 32]));
     }
 }
