@@ -246,11 +246,9 @@ fn may_have_lost(state: &State, region: &Region, key: &Key) -> bool {
             present.is_none_or(|present| !present.presence.is_from(region))
         }
         Key::Node(_) | Key::Room(_) | Key::Worker(_) | Key::Dispatch(..) | Key::Webhooks(_) => true,
-        Key::Region(_)
-        | Key::Report
-        | Key::Tombstone(_)
-        | Key::Revocation(..)
-        | Key::Ingress(_) => false,
+        Key::Region(_) | Key::Report | Key::Tombstone(_) | Key::Revocation(..) | Key::Entry(_) => {
+            false
+        }
     }
 }
 

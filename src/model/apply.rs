@@ -7,6 +7,7 @@
 
 mod agent;
 mod audience;
+mod catalog;
 mod data_track;
 mod edit;
 mod expire;
@@ -80,9 +81,9 @@ pub struct State {
     /// Recent fallbacks to TCP or TURN/TLS. They outlive the participant and the room.
     #[cbor(n(8), tag(11))]
     fallbacks: Option<fallback::Fallbacks>,
-    /// The ingresses of all regions.
-    #[cbor(n(9), tag(14))]
-    ingresses: Option<ingress::Ingresses>,
+    /// The records that all regions share.
+    #[cbor(n(9), tag(17))]
+    catalog: Option<catalog::Catalog>,
     /// Index of all deadlines. It is derived from the other fields and not serialized.
     #[cbor(skip)]
     deadlines: Deadlines,
@@ -263,7 +264,7 @@ impl State {
             self.check_ingress(join)?;
         }
         match command {
-            Command::Ingress(command) => self.run_ingress(context, command),
+            Command::Catalog(command) => self.run_catalog(context, command),
             Command::UpdateDataTracks {
                 room,
                 identity,
@@ -460,7 +461,7 @@ impl State {
 
     /// Builds the derived indexes of a decoded state: deadlines and job assignments.
     pub(crate) fn build_indexes(&mut self) {
-        self.index_ingresses();
+        self.index_catalog();
         for (name, room) in &self.rooms.clone() {
             self.deadlines
                 .change(Due::Room(name.clone()), None, room.close_at);

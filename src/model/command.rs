@@ -11,6 +11,7 @@ use minicbor::{Decode, Encode};
 use thiserror::Error;
 
 use crate::agent::AgentCommand;
+use crate::catalog::{CatalogCommand, EntryKind};
 use crate::cluster::{LossCause, Node, NodeState};
 use crate::data_track::DataTrackChange;
 use crate::encoding::adapter;
@@ -18,7 +19,6 @@ use crate::id::{
     BootId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
     TrackSid, UnixMillis, Version,
 };
-use crate::ingress::IngressCommand;
 use crate::media::CandidateProtocol;
 use crate::participant::{Client, KIND_STANDARD, LeaveReason, Participant, needs_seat};
 use crate::permission::{Permission, SubscriptionPermission};
@@ -549,9 +549,9 @@ pub enum Command {
         #[cbor(n(2), tag(13))]
         logged_max: Option<u32>,
     },
-    /// Creates, changes or deletes an ingress.
-    #[cbor(n(34), tag(14))]
-    Ingress(#[cbor(n(0), tag(14))] Box<IngressCommand>),
+    /// Creates, changes or deletes a catalog entry.
+    #[cbor(n(34), tag(17))]
+    Catalog(#[cbor(n(0), tag(17))] Box<CatalogCommand>),
     /// Records a viewer's removal, so that it holds if the viewer's node is silent or dies later. Also
     /// removes the identity's publish-only participants.
     #[cbor(n(35), tag(15))]
@@ -764,8 +764,8 @@ pub enum Rejection {
     #[error("the room admits further viewers only as audience")]
     #[cbor(n(15), tag(13))]
     AudienceOnly,
-    /// No such ingress.
-    #[error("ingress does not exist")]
-    #[cbor(n(16), tag(14))]
-    IngressNotFound,
+    /// No such catalog entry.
+    #[error("{0} does not exist")]
+    #[cbor(n(16), tag(17))]
+    EntryNotFound(#[cbor(n(0), tag(17))] EntryKind),
 }

@@ -4,7 +4,8 @@
 //! changes. Loading a snapshot rebuilds it. The leader proposes `Expire` when its clock passes the
 //! earliest deadline.
 
-use crate::id::{DispatchId, Identity, IngressId, RoomName, UnixMillis};
+use crate::catalog::EntryKey;
+use crate::id::{DispatchId, Identity, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::region::Subject;
 
@@ -21,8 +22,8 @@ pub enum Due {
     Tombstone(Subject),
     /// The earliest deadline among the jobs of an agent dispatch.
     Dispatch(RoomName, DispatchId),
-    /// Expiry of the record of a deleted ingress.
-    Ingress(IngressId),
+    /// Expiry of a tombstone in the catalog.
+    Entry(EntryKey),
 }
 
 /// Deadlines in order of time.

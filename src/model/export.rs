@@ -2,7 +2,7 @@
 //!
 //! A region exports its own nodes, status report and participants, but never another region's
 //! participants. It also exports the values that any region may write: region membership,
-//! tombstones, token revocations, ingresses and room settings. The cross-region replication stream carries the
+//! tombstones, token revocations, the catalog and room settings. The cross-region replication stream carries the
 //! differences between successive states.
 
 use std::collections::BTreeSet;
@@ -12,13 +12,12 @@ use minicbor::{Decode, Encode};
 
 use crate::State;
 use crate::agent::{Dispatch, Worker};
+use crate::catalog::{Entry, EntryKey};
 use crate::cluster::Node;
 use crate::encoding::adapter;
 use crate::id::{
-    DispatchId, Identity, IngressId, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis,
-    WorkerId,
+    DispatchId, Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis, WorkerId,
 };
-use crate::ingress::Ingress;
 use crate::map::{Map, changes};
 use crate::participant::{FORWARDED_HOME, Participant};
 use crate::permission::Revocation;
@@ -60,9 +59,9 @@ pub enum Key {
     /// Key of the webhooks configured for a single room.
     #[n(9)]
     Webhooks(#[n(0)] RoomName),
-    /// Key of an ingress.
-    #[cbor(n(10), tag(14))]
-    Ingress(#[cbor(n(0), tag(14))] IngressId),
+    /// Key of a catalog entry.
+    #[cbor(n(10), tag(17))]
+    Entry(#[cbor(n(0), tag(17))] EntryKey),
 }
 
 /// One item of state that a region replicates to the other regions.
@@ -104,9 +103,9 @@ pub enum Record {
     /// The webhooks configured for a single room.
     #[n(9)]
     Webhooks(#[n(0)] RoomName, #[n(1)] BTreeSet<Webhook>),
-    /// An ingress, whichever region has written it.
-    #[cbor(n(10), tag(14))]
-    Ingress(#[cbor(n(0), tag(14), with = "adapter")] Arc<Ingress>),
+    /// A catalog entry, whichever region has written it.
+    #[cbor(n(10), tag(17))]
+    Entry(#[cbor(n(0), tag(17), with = "adapter")] Arc<Entry>),
 }
 
 impl Record {
@@ -116,7 +115,7 @@ impl Record {
         match self {
             Self::Region(region, _) => Key::Region(region.clone()),
             Self::Report(_) => Key::Report,
-            Self::Ingress(ingress) => Key::Ingress(ingress.id.clone()),
+            Self::Entry(entry) => Key::Entry(entry.value.key()),
             Self::Node(node) => Key::Node(node.id),
             Self::Tombstone(subject, _) => Key::Tombstone(subject.clone()),
             Self::Revocation(room, identity, _) => Key::Revocation(room.clone(), identity.clone()),
@@ -226,8 +225,8 @@ impl State {
                 ))
             },
         );
-        batch.add_changes(&before.ingresses(), &self.ingresses(), |_, ingress| {
-            Some(Record::Ingress(Arc::clone(ingress)))
+        batch.add_changes(&before.catalog(), &self.catalog(), |_, entry| {
+            Some(Record::Entry(Arc::clone(entry)))
         });
         for (name, old, new) in changes(&before.rooms, &self.rooms) {
             batch.add(

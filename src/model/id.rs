@@ -67,8 +67,8 @@ text_id!(
     JobId
 );
 text_id!(
-    /// Id of an ingress (`IN_…`).
-    IngressId
+    /// Id of a catalog entry, such as `IN_…`.
+    EntryId
 );
 text_id!(
     /// Id of a published track (`TR_…`).

@@ -1,6 +1,6 @@
 //! Ingresses: stream keys with which encoders publish over WHIP.
 //!
-//! The server API writes these records, and every region has all of them. A record has no state of
+//! Each ingress is an entry of the [`crate::catalog`]. The entry has no stream state of
 //! its own. An ingress is active while its room has a participant that joined through it.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,9 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use crate::id::{Identity, IngressId, RoomName, UnixMillis};
+use crate::command::Rejection;
+use crate::id::{EntryId, Identity, RoomName};
+use crate::limit;
 use crate::participant::Participant;
 use crate::track::Source;
 
@@ -33,19 +35,13 @@ impl fmt::Debug for StreamKey {
 pub struct Ingress {
     /// Server-assigned id.
     #[cbor(n(0), tag(14))]
-    pub id: IngressId,
+    pub id: EntryId,
     /// Empty after the deletion.
     #[cbor(n(1), tag(14))]
     pub stream_key: StreamKey,
     /// What the server API has set.
     #[cbor(n(2), tag(14))]
     pub settings: IngressSettings,
-    /// Time of the last change. Among concurrent changes in two regions, the later one wins.
-    #[cbor(n(3), tag(14))]
-    pub written_at: UnixMillis,
-    /// Whether the record only keeps other regions from restoring the ingress.
-    #[cbor(n(4), tag(14))]
-    pub is_deleted: bool,
 }
 
 /// The settings of an ingress. In an update, an empty text or `None` leaves a setting as it is.
@@ -77,45 +73,34 @@ pub struct IngressSettings {
     pub is_enabled: Option<bool>,
 }
 
-/// A change by the server API.
-#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-pub enum IngressCommand {
-    /// Adds an ingress. An existing one with this id stays as it is.
-    #[cbor(n(0), tag(14))]
-    Create(
-        #[cbor(n(0), tag(14))] IngressId,
-        #[cbor(n(1), tag(14))] StreamKey,
-        #[cbor(n(2), tag(14))] IngressSettings,
-    ),
-    /// Changes the given settings.
-    #[cbor(n(1), tag(14))]
-    Update(
-        #[cbor(n(0), tag(14))] IngressId,
-        #[cbor(n(1), tag(14))] IngressSettings,
-    ),
-    /// Deletes an ingress.
-    #[cbor(n(2), tag(14))]
-    Delete(#[cbor(n(0), tag(14))] IngressId),
-}
-
 impl Ingress {
-    /// Whether an encoder may publish as `identity` in `room`.
-    #[must_use]
-    pub fn admits(&self, room: &RoomName, identity: &Identity) -> bool {
-        let settings = &self.settings;
-        !self.is_deleted
-            && settings.is_enabled != Some(false)
-            && (&settings.room, &settings.identity) == (room, identity)
-    }
-
     /// Whether `participant` publishes through this ingress.
     #[must_use]
     pub fn has(&self, participant: &Participant) -> bool {
         participant.ingress.as_ref() == Some(&self.id)
     }
+
+    pub(crate) fn redact(&mut self) {
+        self.stream_key = StreamKey::default();
+        self.settings.participant_metadata = String::new();
+    }
 }
 
 impl IngressSettings {
+    pub(crate) fn check(&self) -> Result<(), Rejection> {
+        let tracks = self.audio.iter().chain(&self.video);
+        let names = [
+            &self.name,
+            &self.room.0,
+            &self.identity.0,
+            &self.participant_name,
+        ];
+        for name in names.into_iter().chain(tracks.map(|(name, _)| name)) {
+            limit::check_name("bytes of a name", name)?;
+        }
+        limit::check_metadata(&self.participant_metadata)
+    }
+
     pub(crate) fn update(&mut self, given: &Self) {
         for (own, given) in [
             (&mut self.name, &given.name),
@@ -135,7 +120,7 @@ impl IngressSettings {
 }
 
 /// Returns the ingress that a join of this kind and with these attributes names.
-pub(crate) fn id_of(kind: i32, attributes: &BTreeMap<String, String>) -> Option<IngressId> {
+pub(crate) fn id_of(kind: i32, attributes: &BTreeMap<String, String>) -> Option<EntryId> {
     let id = attributes
         .get(ID_ATTRIBUTE)
         .filter(|_| kind == KIND_INGRESS)?;

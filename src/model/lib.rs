@@ -8,6 +8,7 @@
 
 pub mod agent;
 pub mod apply;
+pub mod catalog;
 pub mod cluster;
 pub mod command;
 pub mod data_track;

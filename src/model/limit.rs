@@ -14,10 +14,10 @@ use crate::webhook::Webhook;
 
 /// Maximum number of rooms in one region.
 pub const ROOMS_MAX: usize = 1_000_000;
-/// Maximum number of ingresses, including recently deleted ones.
-pub const INGRESSES_MAX: usize = 1_000_000;
-/// How long a deleted ingress is remembered. A region that is cut off for longer restores it.
-pub const INGRESS_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+/// Maximum number of catalog entries, including tombstones.
+pub const CATALOG_ENTRIES_MAX: usize = 1_000_000;
+/// How long a deleted catalog entry is remembered. A region that is cut off for longer restores it.
+pub const CATALOG_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// Maximum number of participants in one room.
 pub const PARTICIPANTS_MAX: usize = 100_000;
 /// Maximum number of featured participants per room and region.

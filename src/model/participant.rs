@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 use crate::data_track::{DataSubscription, DataTrack};
 use crate::encoding::adapter;
 use crate::id::{
-    Epoch, Identity, IngressId, JobId, NodeId, ParticipantSid, Region, RoomName, RoomSid, TrackSid,
+    EntryId, Epoch, Identity, JobId, NodeId, ParticipantSid, Region, RoomName, RoomSid, TrackSid,
     UnixMillis,
 };
 use crate::media::CandidateProtocol;
@@ -200,7 +200,7 @@ pub struct Participant {
     pub access_changed_at: Option<UnixMillis>,
     /// The ingress through which the participant has joined.
     #[cbor(n(31), tag(15))]
-    pub ingress: Option<IngressId>,
+    pub ingress: Option<EntryId>,
     /// When the server API last changed the details of this participant outside the stage. Viewers see
     /// the [`crate::limit::FEATURED_MAX`] most recent ones of each region.
     #[cbor(n(32), tag(16))]

@@ -1,7 +1,7 @@
 //! The file format of `flotilla cluster backup`.
 //!
 //! ```text
-//! flotilla-backup 2\n │ header as one line of JSON\n │ Raft snapshot │ SHA-256 of all before
+//! flotilla-backup 3\n │ header as one line of JSON\n │ Raft snapshot │ SHA-256 of all before
 //! ```
 
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use thiserror::Error;
 
 use crate::secret::Secrets;
 
-/// The purpose of the key that seals the ingresses.
-const INGRESSES: &str = "ingresses in a backup";
+/// The purpose of the key that seals the catalog.
+const CATALOG: &str = "catalog in a backup";
 const MAGIC: &[u8] = b"flotilla-backup ";
-const FORMAT: &[u8] = b"2";
+const FORMAT: &[u8] = b"3";
 
 /// What a backup records of the node's configuration.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -39,10 +39,10 @@ pub struct Backup {
     pub source: Source,
     /// When the backup was taken, in milliseconds since 1970.
     pub taken_at_ms: u64,
-    /// The state. It has no ingresses until [`Self::open_ingresses`].
+    /// The state. It has no catalog until [`Self::open_catalog`].
     pub image: Image,
-    /// The ingresses with their stream keys, encrypted with the cluster secret. Empty if there are none.
-    sealed_ingresses: Vec<u8>,
+    /// The catalog, encrypted with the cluster secret. Empty if it has no entries.
+    sealed_catalog: Vec<u8>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -52,7 +52,7 @@ struct Header {
     taken_at_ms: u64,
     origin: ImageOrigin,
     sealed_certificate: String,
-    sealed_ingresses: String,
+    sealed_catalog: String,
 }
 
 /// Why a file cannot be restored.
@@ -70,31 +70,31 @@ pub enum BackupError {
 }
 
 impl Backup {
-    /// Creates a backup of `image`, and seals its ingresses.
+    /// Creates a backup of `image`, and seals its catalog.
     #[must_use]
     pub fn new(source: Source, taken_at_ms: u64, mut image: Image, secrets: &Secrets) -> Self {
-        let ingresses = Arc::make_mut(&mut image.state).replace_ingresses(Vec::new());
-        let sealed_ingresses = if ingresses.is_empty() {
+        let catalog = Arc::make_mut(&mut image.state).replace_catalog(Vec::new());
+        let sealed_catalog = if catalog.is_empty() {
             Vec::new()
         } else {
-            let plain = minicbor::to_vec(ingresses).expect("writing to memory cannot fail");
-            secrets.seal(INGRESSES, &[], plain)
+            let plain = minicbor::to_vec(catalog).expect("writing to memory cannot fail");
+            secrets.seal(CATALOG, &[], plain)
         };
         Self {
             source,
             taken_at_ms,
             image,
-            sealed_ingresses,
+            sealed_catalog,
         }
     }
 
-    /// Returns the ingresses to the state. Returns false if they were sealed with an unknown secret.
-    pub fn open_ingresses(&mut self, secrets: &Secrets) -> bool {
-        let plain = secrets.open(INGRESSES, &[], &self.sealed_ingresses);
-        let Some(ingresses) = plain.and_then(|plain| minicbor::decode(&plain).ok()) else {
-            return self.sealed_ingresses.is_empty();
+    /// Returns the catalog to the state. Returns false if it was sealed with an unknown secret.
+    pub fn open_catalog(&mut self, secrets: &Secrets) -> bool {
+        let plain = secrets.open(CATALOG, &[], &self.sealed_catalog);
+        let Some(catalog) = plain.and_then(|plain| minicbor::decode(&plain).ok()) else {
+            return self.sealed_catalog.is_empty();
         };
-        Arc::make_mut(&mut self.image.state).replace_ingresses(ingresses);
+        Arc::make_mut(&mut self.image.state).replace_catalog(catalog);
         true
     }
 
@@ -107,7 +107,7 @@ impl Backup {
             taken_at_ms: self.taken_at_ms,
             origin: self.image.origin,
             sealed_certificate: BASE64_STANDARD.encode(self.source.sealed_certificate),
-            sealed_ingresses: BASE64_STANDARD.encode(self.sealed_ingresses),
+            sealed_catalog: BASE64_STANDARD.encode(self.sealed_catalog),
         };
         let header = serde_json::to_vec(&header).expect("the keys are numbers or text");
         let state = encode_snapshot(&self.image.state);
@@ -135,7 +135,7 @@ impl Backup {
         };
         let header: Header = serde_json::from_slice(header).map_err(|error| unreadable(&error))?;
         let certificate = BASE64_STANDARD.decode(header.sealed_certificate);
-        let ingresses = BASE64_STANDARD.decode(header.sealed_ingresses);
+        let catalog = BASE64_STANDARD.decode(header.sealed_catalog);
         let state = decode_snapshot(state).map_err(|error| unreadable(&error))?;
         Ok(Self {
             source: Source {
@@ -144,7 +144,7 @@ impl Backup {
                 sealed_certificate: certificate.map_err(|error| unreadable(&error))?,
             },
             taken_at_ms: header.taken_at_ms,
-            sealed_ingresses: ingresses.map_err(|error| unreadable(&error))?,
+            sealed_catalog: catalog.map_err(|error| unreadable(&error))?,
             image: Image {
                 origin: header.origin,
                 state: state.into(),
@@ -155,6 +155,7 @@ impl Backup {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_model::catalog::{Entry, Value};
     use flotilla_model::id::{NodeId, UnixMillis};
     use flotilla_model::ingress::{Ingress, IngressSettings, StreamKey};
     use flotilla_raft::Member;
@@ -188,10 +189,12 @@ mod tests {
             is_enabled: None,
         };
         let mut state = flotilla_model::State::default();
-        state.replace_ingresses(vec![Ingress {
-            id: "IN_1".into(),
-            stream_key: StreamKey(KEY.into()),
-            settings,
+        state.replace_catalog(vec![Entry {
+            value: Value::Ingress(Ingress {
+                id: "IN_1".into(),
+                stream_key: StreamKey(KEY.into()),
+                settings,
+            }),
             written_at: UnixMillis(1),
             is_deleted: false,
         }]);
@@ -210,9 +213,9 @@ mod tests {
         let bytes = file();
         assert!(!String::from_utf8_lossy(&bytes).contains(KEY));
         let mut backup = Backup::decode(&bytes).expect("whole");
-        assert!(!backup.open_ingresses(&"other".into()));
-        assert!(backup.image.state.ingresses().is_empty());
-        assert!(backup.open_ingresses(&"secret".into()));
+        assert!(!backup.open_catalog(&"other".into()));
+        assert!(backup.image.state.catalog().is_empty());
+        assert!(backup.open_catalog(&"secret".into()));
         assert_eq!(backup.image.state, image().state);
     }
 

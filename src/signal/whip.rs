@@ -34,7 +34,7 @@ pub struct Caller {
     /// The claims of its token, or those that its stream key stands for.
     pub claims: Claims,
     /// The ingress of its stream key.
-    pub ingress: Option<Arc<Ingress>>,
+    pub ingress: Option<Ingress>,
 }
 
 /// The query parameters of a request.
@@ -136,7 +136,7 @@ impl Caller {
     ///
     /// # Errors
     /// Returns 403 if the ingress is disabled or has no room.
-    pub fn of_ingress(ingress: Arc<Ingress>, now: UnixMillis) -> Result<Self, HttpError> {
+    pub fn of_ingress(ingress: Ingress, now: UnixMillis) -> Result<Self, HttpError> {
         let settings = &ingress.settings;
         if settings.is_enabled == Some(false) {
             return Err(HttpError::new(403, "the ingress is disabled"));

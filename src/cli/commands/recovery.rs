@@ -14,8 +14,8 @@ use flotilla_node::telemetry;
 
 use super::{ConfigArgs, print, runtime};
 
-/// Number of ingresses that `restore` names.
-const INGRESSES_LISTED_MAX: usize = 20;
+/// Number of catalog entries that `restore` names.
+const ENTRIES_LISTED_MAX: usize = 20;
 
 #[derive(Args)]
 pub(super) struct FileArgs {
@@ -83,16 +83,17 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
          Rooms that were deleted since then are back, and webhooks may be sent again.",
         age(&restored)
     );
-    if restored.lacks_ingresses {
-        lost += "\nThe ingresses and their stream keys are lost, because the backup has another cluster secret.";
-    } else if !restored.ingresses.is_empty() {
-        lost += "\nThe stream keys of these ingresses are valid, even if you have deleted or disabled them since:";
-        for ingress in restored.ingresses.iter().take(INGRESSES_LISTED_MAX) {
-            lost += &format!("\n  {} {:?}", ingress.id, ingress.settings.name);
+    if restored.lacks_catalog {
+        lost += "\nThe catalog is lost, with its ingresses and stream keys, because the backup has another cluster secret.";
+    } else if !restored.catalog.is_empty() {
+        lost += "\nThese records and their secrets are valid, even if you have deleted or disabled them since:";
+        for entry in restored.catalog.iter().take(ENTRIES_LISTED_MAX) {
+            let key = entry.value.key();
+            lost += &format!("\n  {} {} {:?}", key.kind, key.id, entry.value.name());
         }
         lost += &format!(
-            "\nIngresses in total: {}. Check them with ListIngress, and repeat DeleteIngress where needed.",
-            restored.ingresses.len()
+            "\nRecords in total: {}. List them with the server API, and delete them again where needed.",
+            restored.catalog.len()
         );
     }
     report(&config, &restored, &lost);

@@ -28,7 +28,7 @@ impl State {
                     rooms += 1;
                 }
                 Due::Dispatch(room, _) => _ = context.to_schedule.insert(room),
-                Due::Ingress(id) => self.end_ingress(&id),
+                Due::Entry(key) => self.end_entry(&key),
                 Due::Tombstone(subject) => self.end_tombstone(&subject),
                 Due::Revocation(room, identity) => self.end_revocation(&room, &identity),
             }

@@ -124,7 +124,7 @@ impl State {
             Record::Dispatch(room, id, dispatch) => {
                 self.import_dispatch(context, from, (room, id), Some(dispatch))
             }
-            Record::Ingress(ingress) => self.put_ingress(context, ingress),
+            Record::Entry(entry) => self.merge_entry(context, entry),
             Record::Webhooks(room, webhooks) => self.add_room_webhooks(room, webhooks),
             Record::Participant(room, participant) => {
                 let participant = Participant {
@@ -173,7 +173,7 @@ impl State {
             | Key::Report
             | Key::Tombstone(_)
             | Key::Revocation(..)
-            | Key::Ingress(_)
+            | Key::Entry(_)
             | Key::Webhooks(_) => false,
         }
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use flotilla_config::Config;
+use flotilla_model::catalog::Entry;
 use flotilla_model::id::{NodeId, UnixMillis};
-use flotilla_model::ingress::Ingress;
 use flotilla_raft::{Channels, GroupConfig, Image, PendingRecovery, StartError};
 use flotilla_storage::OpenError;
 
@@ -35,10 +35,10 @@ pub struct Recovered {
     pub set_aside: Option<PathBuf>,
     /// Whether the backup's DTLS certificate was sealed with an unknown secret.
     pub lacks_certificate: bool,
-    /// The ingresses of the new log, whose stream keys are valid.
-    pub ingresses: Vec<Arc<Ingress>>,
-    /// Whether the backup's ingresses were sealed with an unknown secret, and are lost.
-    pub lacks_ingresses: bool,
+    /// The catalog entries of the new log, whose secrets are valid.
+    pub catalog: Vec<Arc<Entry>>,
+    /// Whether the backup's catalog was sealed with an unknown secret, and is lost.
+    pub lacks_catalog: bool,
 }
 
 /// A stopped node's data directory.
@@ -97,18 +97,18 @@ impl<'a> Offline<'a> {
             former: image.origin,
             at: UnixMillis(wall_clock_ms()),
         };
-        let ingresses = image.state.ingresses();
+        let catalog = image.state.catalog();
         Ok(Recovered {
             rooms: image.state.rooms.len(),
             age: Duration::from_millis(wall_clock_ms().saturating_sub(at_ms)),
             unreachable_voters,
             set_aside: self.data.activate_staged_raft(&pending)?,
-            ingresses: ingresses
+            catalog: catalog
                 .values()
                 .filter(|one| !one.is_deleted)
                 .cloned()
                 .collect(),
-            lacks_ingresses: false,
+            lacks_catalog: false,
             lacks_certificate: false,
         })
     }
@@ -196,7 +196,7 @@ pub async fn restore(
     }
     let mut node = Offline::open(config).await?;
     let certificate = (node.secrets).open(secret::CERTIFICATE, &[], &source.sealed_certificate);
-    let has_ingresses = backup.open_ingresses(&node.secrets);
+    let has_catalog = backup.open_catalog(&node.secrets);
     let image = backup.image;
     // A damaged log is a reason to restore.
     if let Ok(Some(own)) = node.read().await? {
@@ -214,7 +214,7 @@ pub async fn restore(
         );
     }
     let mut restored = node.replace(image, taken_at_ms, false).await?;
-    restored.lacks_ingresses = !has_ingresses;
+    restored.lacks_catalog = !has_catalog;
     match certificate.and_then(|pem| String::from_utf8(pem).ok()) {
         Some(pem) => node.data.set_certificate(&pem)?,
         None => restored.lacks_certificate = node.data.certificate()?.is_none(),

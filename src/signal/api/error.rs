@@ -148,7 +148,7 @@ fn code(rejection: &Rejection) -> Code {
         | Rejection::ParticipantNotFound
         | Rejection::TrackNotFound
         | Rejection::DispatchNotFound
-        | Rejection::IngressNotFound
+        | Rejection::EntryNotFound(_)
         | Rejection::NodeNotFound => Code::NotFound,
         Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
         Rejection::RoomFull | Rejection::LimitExceeded(_) | Rejection::AudienceOnly => {

@@ -1,13 +1,12 @@
 //! LiveKit's `Ingress` service, for WHIP without transcoding. The nodes take the streams themselves.
 
-use std::sync::Arc;
-
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use flotilla_model::State;
+use flotilla_model::catalog::{CatalogCommand, EntryKind, Patch, Value};
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::encoding::digest;
-use flotilla_model::id::{IngressId, RoomSid, UnixMillis};
-use flotilla_model::ingress::{Ingress, IngressCommand, IngressSettings, StreamKey};
+use flotilla_model::id::{EntryId, RoomSid, UnixMillis};
+use flotilla_model::ingress::{Ingress, IngressSettings, StreamKey};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::track::Kind;
 use livekit_protocol as proto;
@@ -46,9 +45,9 @@ pub fn is_stream_key(credential: &str) -> bool {
 
 /// Returns the ingress that has this stream key.
 #[must_use]
-pub fn with_key<'a>(state: &'a State, key: &str) -> Option<&'a Arc<Ingress>> {
+pub fn with_key<'a>(state: &'a State, key: &str) -> Option<&'a Ingress> {
     let id = format!("{ID_PREFIX}{}", key.get(..KEY_LEN - SECRET_LEN)?);
-    let ingress = state.ingress(&id.into())?;
+    let ingress = state.ingress(id.into())?;
     let equal = verify_slices_are_equal(ingress.stream_key.0.as_bytes(), key.as_bytes());
     equal.is_ok().then_some(ingress)
 }
@@ -83,24 +82,26 @@ fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError
     );
     // The generator has a random seed for this request alone, and the hash hides its output.
     let secret = [(); 2].map(|()| format_sid("", digest(&ids.request())));
-    let key = StreamKey(format!("{letters}{}", secret.concat()));
-    let id = IngressId(format!("{ID_PREFIX}{letters}"));
-    let command = IngressCommand::Create(id.clone(), key, settings(request, given)?);
-    Ok(propose(id, command))
+    let ingress = Ingress {
+        id: EntryId(format!("{ID_PREFIX}{letters}")),
+        stream_key: StreamKey(format!("{letters}{}", secret.concat())),
+        settings: settings(request, given)?,
+    };
+    Ok(propose(CatalogCommand::Create(Value::Ingress(ingress))))
 }
 
 fn update(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|grant| grant.ingress_admin)?;
     let body: proto::UpdateIngressRequest = request.read()?;
-    let id = IngressId(body.ingress_id.clone());
-    let command = IngressCommand::Update(id.clone(), settings(request, body)?);
-    Ok(propose(id, command))
+    let key = EntryKind::Ingress.key(body.ingress_id.as_str().into());
+    let patch = Patch::Ingress(settings(request, body)?);
+    Ok(propose(CatalogCommand::Update(key, patch)))
 }
 
 fn delete(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|grant| grant.ingress_admin)?;
-    let id = IngressId(request.read::<proto::DeleteIngressRequest>()?.ingress_id);
-    Ok(propose(id.clone(), IngressCommand::Delete(id)))
+    let id = EntryId(request.read::<proto::DeleteIngressRequest>()?.ingress_id);
+    Ok(propose(CatalogCommand::Delete(EntryKind::Ingress.key(id))))
 }
 
 fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
@@ -110,16 +111,13 @@ fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
         let state = states.after;
         let items = if body.ingress_id.is_empty() {
             state
-                .ingresses()
-                .values()
-                .filter(|one| !one.is_deleted)
+                .values_of(EntryKind::Ingress)
+                .filter_map(Value::ingress)
                 .filter(|one| body.room_name.is_empty() || one.settings.room.0 == body.room_name)
                 .map(|one| current_info(request, state, one))
                 .collect()
         } else {
-            let named = state
-                .ingress(&body.ingress_id.into())
-                .filter(|one| !one.is_deleted);
+            let named = state.ingress(body.ingress_id.into());
             vec![current_info(request, state, named.ok_or_else(not_found)?)]
         };
         Ok(proto::ListIngressResponse {
@@ -130,18 +128,22 @@ fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
 }
 
 /// Proposes `command`, and responds with the ingress or its tombstone.
-fn propose(id: IngressId, command: IngressCommand) -> Call {
+fn propose(command: CatalogCommand) -> Call {
+    let key = command.key();
     Call::from_state(
-        Some(Command::Ingress(Box::new(command))),
+        Some(Command::Catalog(Box::new(command))),
         move |request, states| {
-            let ingress = states.after.ingress(&id).ok_or_else(not_found)?;
+            let entry = states.after.entry(&key);
+            let ingress = entry
+                .and_then(|one| one.value.ingress())
+                .ok_or_else(not_found)?;
             Ok(current_info(request, states.after, ingress))
         },
     )
 }
 
 fn not_found() -> ApiError {
-    ApiError::rejected(&Rejection::IngressNotFound)
+    ApiError::rejected(&Rejection::EntryNotFound(EntryKind::Ingress))
 }
 
 /// Describes an ingress with its stream's state, and the URL to which encoders connect.

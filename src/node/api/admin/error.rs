@@ -31,7 +31,7 @@ fn of_rejection(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::RoomNotFound
         | Rejection::DispatchNotFound
-        | Rejection::IngressNotFound
+        | Rejection::EntryNotFound(_)
         | Rejection::ParticipantNotFound
         | Rejection::TrackNotFound
         | Rejection::RegionNotFound(_)
