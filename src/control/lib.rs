@@ -18,6 +18,7 @@ pub mod nearest;
 pub mod orphans;
 pub mod placement;
 pub mod rebalance;
+pub mod reconcile;
 pub mod regions;
 pub mod takeover;
 pub mod webhooks;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::table::is_idle;
+use flotilla_control::reconcile::{ReconcileAction, Reconciler};
 use flotilla_model::State;
 use flotilla_model::event::Event;
 use flotilla_model::id::{BootId, NodeId};
@@ -32,13 +33,11 @@ pub mod fence;
 pub mod health;
 pub mod orphans;
 pub mod rebalance;
-pub mod reconcile;
 pub mod regions;
 pub mod register;
 
 use crate::takeover::Takeover;
 use health::JoinOutcomes;
-use reconcile::{ReconcileAction, Reconciler};
 
 /// Interval for updating the room and participant gauges, and for detecting that the region has no
 /// participants.
