@@ -10,8 +10,8 @@ use flotilla_model::State;
 use flotilla_model::cluster::{Node, NodeState};
 use flotilla_model::id::{Identity, NodeId, RoomName};
 use flotilla_model::participant::Participant;
-use flotilla_model::placement::weight;
 use flotilla_model::room::Room;
+use flotilla_model::routing::weight;
 
 /// Number of nodes that a client is offered to before the region counts as full.
 const CANDIDATES_MAX: usize = 8;

@@ -17,8 +17,8 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{BootId, Epoch, NodeId, RoomName, TrackSid};
 use flotilla_model::map::changes;
 use flotilla_model::participant::{FORWARDED_HOME, Participant};
-use flotilla_model::placement::shard_of;
 use flotilla_model::room::Room;
+use flotilla_model::routing::shard_of;
 use flotilla_model::track::Track;
 
 /// An engine command for one shard.

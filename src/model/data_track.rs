@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 use crate::encoding::adapter;
 use crate::id::{Identity, TrackSid};
 use crate::participant::Participant;
-use crate::placement::may_subscribe;
+use crate::routing::may_subscribe;
 
 /// A data track: a stream of application frames on the data channel `_data_track`.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]

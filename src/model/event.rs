@@ -94,7 +94,7 @@ pub enum RoomEvent {
     /// change.
     ///
     /// Track events and `ParticipantLeft` do not cause this event. On those events, each subscriber
-    /// re-evaluates [`crate::placement::is_subscribed`].
+    /// re-evaluates [`crate::routing::is_subscribed`].
     SubscriptionsChanged {
         /// The participant whose subscriptions may have changed.
         identity: Identity,

@@ -91,7 +91,7 @@ pub struct Room {
     /// Publisher of each track.
     #[cbor(n(9), with = "adapter")]
     pub publishers: Map<TrackSid, Identity>,
-    /// Relay routes per track, derived from homes and subscriptions as [`crate::placement`]
+    /// Relay routes per track, derived from homes and subscriptions as [`crate::routing`]
     /// defines. Between regions, packets pass through a gateway: see [`crate::State::relays`].
     #[cbor(n(10), with = "adapter")]
     pub routes: Map<TrackSid, BTreeSet<Route>>,

@@ -26,7 +26,7 @@ use flotilla_media::peer::ice::Candidate;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid};
-use flotilla_model::placement::shard_of;
+use flotilla_model::routing::shard_of;
 use flotilla_net::priority;
 use flotilla_net::udp::{Socket, Waker};
 use flotilla_signal::media::Target;

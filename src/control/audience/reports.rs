@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::id::NodeId;
-use flotilla_model::placement::mix;
 use flotilla_model::room::Room;
+use flotilla_model::routing::mix;
 
 use super::Arrival;
 

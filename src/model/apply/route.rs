@@ -1,6 +1,6 @@
 //! Updates a room's routes incrementally.
 //!
-//! [`crate::placement::routes`] defines the result, but takes O(tracks × participants). An
+//! [`crate::routing::routes`] defines the result, but takes O(tracks × participants). An
 //! incremental update visits only the affected tracks, and stops at the first participant that
 //! still needs a route.
 
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use super::edit::Edit;
 use crate::id::{Identity, NodeId, TrackSid};
 use crate::participant::Participant;
-use crate::placement::{is_needed_at, is_subscribed, route, routes, track_routes};
 use crate::room::{Room, Route};
+use crate::routing::{is_needed_at, is_subscribed, route, routes, track_routes};
 use crate::track::Track;
 
 impl Edit<'_> {

@@ -11,8 +11,8 @@ use crate::id::{Identity, RoomName, TrackSid};
 use crate::limit;
 use crate::participant::{Participant, Subscriptions};
 use crate::permission::SubscriptionPermission;
-use crate::placement::may_subscribe;
 use crate::room::Room;
+use crate::routing::may_subscribe;
 
 impl State {
     /// Stores the desired subscriptions, even if a track is not yet published or permitted. Only

@@ -877,7 +877,9 @@ impl Rooms {
             Body::ReplayEnd(end) => self.defer(now, from, Deferred::ReplayEnd(inbound.boot, end)),
             Body::Backpressure(update) => self.handle_backpressure(now, from, update),
             Body::AudienceReport(report) => self.handle_report(now, from, &report),
-            Body::ViewerBackup(backup) => self.handle_backup(now, (from, inbound.boot), backup),
+            Body::ViewerCheckpoint(checkpoint) => {
+                self.handle_checkpoint(now, (from, inbound.boot), checkpoint)
+            }
             Body::Speakers(speakers) => {
                 if let Some(local) = self.rooms.get(&RoomName(speakers.room)) {
                     let levels = speakers

@@ -57,7 +57,7 @@ impl Queued {
             Body::CheckpointAck(ack) => ack.encoded_len(),
             Body::Backpressure(update) => update.encoded_len(),
             Body::AudienceReport(report) => report.encoded_len(),
-            Body::ViewerBackup(backup) => backup.encoded_len(),
+            Body::ViewerCheckpoint(checkpoint) => checkpoint.encoded_len(),
         };
         body + BYTES_OVERHEAD
     }

@@ -17,7 +17,7 @@ use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
-use flotilla_model::placement::shard_of;
+use flotilla_model::routing::shard_of;
 use flotilla_signal::media::Target;
 use flotilla_signal::session::SessionSnapshot;
 use tracing::debug;

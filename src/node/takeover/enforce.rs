@@ -11,8 +11,8 @@ use flotilla_media::command::{Command, PeerId, Settings};
 use flotilla_model::State;
 use flotilla_model::id::TrackSid;
 use flotilla_model::participant::Participant;
-use flotilla_model::placement::is_subscribed;
 use flotilla_model::room::Room;
+use flotilla_model::routing::is_subscribed;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

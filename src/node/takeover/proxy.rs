@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot};
 use flotilla_model::id::{NodeId, ParticipantSid};
-use flotilla_model::placement::shard_of;
+use flotilla_model::routing::shard_of;
 use flotilla_signal::media::Target;
 use tokio::sync::oneshot;
 use tracing::info;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::{Identity, TrackSid, UnixMillis};
 use flotilla_model::participant::{LeaveReason, Participant};
-use flotilla_model::placement::is_subscribed;
+use flotilla_model::routing::is_subscribed;
 use flotilla_model::track::{Kind, Track};
 
 use super::Output;

@@ -1,7 +1,7 @@
 //! Manages the client's subscriptions. Subscribe requests are committed through Raft and then
 //! applied to the media engine.
 //!
-//! The desired subscriptions come from the room state ([`placement::is_subscribed`]). The session
+//! The desired subscriptions come from the room state ([`routing::is_subscribed`]). The session
 //! compares them with the engine's subscriptions and sends the difference. The same step handles
 //! permission changes, track changes and resumes. A subscription beyond the client's limits is
 //! pending until another one ends.
@@ -15,7 +15,7 @@ use flotilla_model::command::Command;
 use flotilla_model::id::{ParticipantSid, TrackSid};
 use flotilla_model::media::PlayoutDelay;
 use flotilla_model::participant::Participant;
-use flotilla_model::placement;
+use flotilla_model::routing;
 use flotilla_model::track::{Kind, Quality, Source, Track, TrackCodec};
 use flotilla_model::unit::Size;
 use livekit_protocol as proto;
@@ -240,7 +240,7 @@ impl Live {
         let room = Arc::clone(&self.room);
         for sid in self.subscribed.inherited.take().unwrap_or_default() {
             if let Some((publisher, track)) = room.track(&sid)
-                && placement::is_subscribed(&self.me, publisher, track)
+                && routing::is_subscribed(&self.me, publisher, track)
             {
                 self.subscribe(core, publisher, track);
             }
@@ -269,7 +269,7 @@ impl Live {
     /// Reconciles the media engine's subscriptions for one publisher's tracks.
     pub(super) fn subscribe_to(&mut self, core: &mut Core, publisher: &Arc<Participant>) {
         for track in publisher.tracks.values() {
-            let wanted = placement::is_subscribed(&self.me, publisher, track)
+            let wanted = routing::is_subscribed(&self.me, publisher, track)
                 && (self.resource.iter()).all(|resource| resource.plays(&track.sid));
             match (wanted, self.subscribed.sent.get(&track.sid)) {
                 (true, None) => self.subscribe(core, publisher, track),
@@ -288,8 +288,8 @@ impl Live {
         track: &Track,
     ) {
         if self.me.permission.can_subscribe
-            && placement::wants(&self.me, publisher, track)
-            && !placement::may_subscribe(&self.me, publisher, &track.sid)
+            && routing::wants(&self.me, publisher, track)
+            && !routing::may_subscribe(&self.me, publisher, &track.sid)
             && !self.subscribed.forbidden.contains(&track.sid)
             && !self.sent.is_postponed(&publisher.sid)
         {
@@ -478,7 +478,7 @@ impl Live {
             let sid = TrackSid(sid.clone());
             match self.room.track(&sid) {
                 Some((publisher, _)) if publisher.sid != core.sid => {
-                    if request.subscribe && !placement::may_subscribe(&self.me, publisher, &sid) {
+                    if request.subscribe && !routing::may_subscribe(&self.me, publisher, &sid) {
                         self.notify_subscription_permission(core, &sid, false);
                     }
                     tracks.insert(sid, request.subscribe);

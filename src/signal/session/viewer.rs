@@ -13,8 +13,8 @@ use flotilla_model::State;
 use flotilla_model::command::Rejection;
 use flotilla_model::id::{Identity, NodeId, TrackSid, UnixMillis};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
-use flotilla_model::placement;
 use flotilla_model::room::Room;
+use flotilla_model::routing;
 use livekit_protocol as proto;
 use prost::Message as _;
 
@@ -176,7 +176,7 @@ impl Live {
     /// emits no events.
     pub(super) fn handle_permission_set(&mut self, core: &mut Core, publisher: &Arc<Participant>) {
         let is_allowed = |sid: &&TrackSid| {
-            self.subscribed.is_forbidden(sid) && placement::may_subscribe(&self.me, publisher, sid)
+            self.subscribed.is_forbidden(sid) && routing::may_subscribe(&self.me, publisher, sid)
         };
         let allowed: Vec<_> = publisher.tracks.keys().filter(is_allowed).collect();
         for sid in allowed {

@@ -2,7 +2,7 @@
 //! leader, and every node has the whole log. Every client is connected and receives its subscribed
 //! tracks.
 
-use flotilla_model::placement::is_subscribed;
+use flotilla_model::routing::is_subscribed;
 
 use super::Invariant;
 use crate::observer::{Context, Fact};

@@ -1,5 +1,5 @@
 //! At the end of a run, every participant's home is a live node that runs the participant's
-//! session. Source: `flotilla_model::placement`.
+//! session. Source: `flotilla_model::routing`.
 
 use super::Invariant;
 use crate::observer::{Context, Fact};

@@ -1,5 +1,5 @@
 //! Nodes relay a track exactly along the routes in the replicated state, and only while it has
-//! remote subscribers. Source: `flotilla_model::placement`.
+//! remote subscribers. Source: `flotilla_model::routing`.
 
 use std::collections::BTreeSet;
 

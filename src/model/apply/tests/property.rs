@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::encoding::{decode_entry, decode_snapshot, encode_entry, encode_snapshot, state_hash};
-use crate::placement;
+use crate::routing;
 
 const SOURCES: [Source; 3] = [Source::Camera, Source::Microphone, Source::ScreenShare];
 
@@ -289,7 +289,7 @@ fn check_invariants(state: &State) {
             rebuilt.insert(participant.clone());
         }
         assert_eq!(room.participants, rebuilt, "the indexes match the records");
-        assert_eq!(room.routes, placement::routes(room));
+        assert_eq!(room.routes, routing::routes(room));
         deadlines.extend(room.close_at);
         let mut homes = BTreeMap::new();
         let mut published = 0;

@@ -1,13 +1,13 @@
 //! Compares incremental route updates with a full recomputation after each kind of change.
 
 use super::*;
-use crate::placement;
 use crate::room::Route;
+use crate::routing;
 
 /// Returns a track's routes, each formatted as `from>to`.
 fn routes(replica: &Replica, track: &str) -> Vec<String> {
     let room = replica.room("r");
-    assert_eq!(room.routes, placement::routes(room));
+    assert_eq!(room.routes, routing::routes(room));
     let routes = room.routes.get(&TrackSid::from(track));
     let text = |route: &Route| format!("{}>{}", route.from, route.to);
     routes.into_iter().flatten().map(text).collect()
@@ -151,18 +151,12 @@ fn incrementally_updated_routes_match_a_full_recomputation_with_3000_participant
             ));
         }
     }
-    assert_eq!(
-        replica.room("r").routes,
-        placement::routes(replica.room("r"))
-    );
+    assert_eq!(replica.room("r").routes, routing::routes(replica.room("r")));
     assert_eq!(replica.room("r").routes.len(), 300);
     for number in 0..1000 {
         replica.done(leave("r", &number.to_string()));
     }
     replica.done(Command::node_lost(NodeId(2), BootId(1), LossCause::Crashed));
-    assert_eq!(
-        replica.room("r").routes,
-        placement::routes(replica.room("r"))
-    );
+    assert_eq!(replica.room("r").routes, routing::routes(replica.room("r")));
     replica.done(Command::DeleteRoom { room: "r".into() });
 }

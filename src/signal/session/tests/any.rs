@@ -2,7 +2,7 @@
 
 use super::*;
 use flotilla_model::id::ParticipantSid;
-use flotilla_model::placement;
+use flotilla_model::routing;
 use proptest::prelude::*;
 use prost::Message as _;
 
@@ -360,7 +360,7 @@ proptest! {
             }
             let wanted = room
                 .tracks()
-                .filter(|(publisher, track)| placement::is_subscribed(me, publisher, track))
+                .filter(|(publisher, track)| routing::is_subscribed(me, publisher, track))
                 .map(|(_, track)| track.sid.clone())
                 .collect();
             prop_assert_eq!(subscriptions(&client_id.media), wanted);

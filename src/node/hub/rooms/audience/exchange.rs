@@ -17,7 +17,7 @@ use prost::Message as _;
 use super::super::{Outgoing, Rooms};
 use super::Now;
 use crate::inbox::Message;
-use crate::mesh::proto::viewer_backup::{self, change::Kind};
+use crate::mesh::proto::viewer_checkpoint::{self, change::Kind};
 use crate::mesh::{Body, proto};
 use crate::receipt::Receipt;
 
@@ -26,7 +26,7 @@ const LINGER: Duration = Duration::from_secs(20);
 /// Minimum interval between two counts that the sessions are told.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Size above which the changes for a standby are split into several frames, in bytes.
-const BACKUP_BYTES_MAX: usize = 256 << 10;
+const CHECKPOINT_BYTES_MAX: usize = 256 << 10;
 /// Size above which the senders' further updates wait for the next report, in bytes.
 const SENDERS_BYTES_MAX: usize = 128 << 10;
 
@@ -268,11 +268,11 @@ impl Rooms {
             let mut changes = changes.iter().map(write_change).peekable();
             while changes.peek().is_some() {
                 let (mut part, mut bytes) = (Vec::new(), 0);
-                while let Some(change) = changes.next_if(|_| bytes < BACKUP_BYTES_MAX) {
+                while let Some(change) = changes.next_if(|_| bytes < CHECKPOINT_BYTES_MAX) {
                     bytes += change.encoded_len();
                     part.push(change);
                 }
-                let body = Body::ViewerBackup(proto::ViewerBackup { changes: part });
+                let body = Body::ViewerCheckpoint(proto::ViewerCheckpoint { changes: part });
                 self.outgoing.push(Outgoing {
                     boot,
                     receipt: Some(receipt.clone()),
@@ -288,13 +288,13 @@ impl Rooms {
         self.audiences.webhooks.confirm(receiver, number);
     }
 
-    pub(in crate::hub::rooms) fn handle_backup(
+    pub(in crate::hub::rooms) fn handle_checkpoint(
         &mut self,
         now: Instant,
         from: Process,
-        backup: proto::ViewerBackup,
+        checkpoint: proto::ViewerCheckpoint,
     ) {
-        let changes: Option<Vec<_>> = backup.changes.into_iter().map(read_change).collect();
+        let changes: Option<Vec<_>> = checkpoint.changes.into_iter().map(read_change).collect();
         self.malformed += u64::from(changes.is_none());
         let audiences = &mut self.audiences;
         audiences
@@ -328,14 +328,14 @@ fn read_arrival(bytes: &[u8; ARRIVAL_LEN]) -> Arrival {
     }
 }
 
-fn write_change(change: &Change) -> viewer_backup::Change {
+fn write_change(change: &Change) -> viewer_checkpoint::Change {
     let event = |receiver: &Receiver, event: &QueuedEvent| {
         let bytes = minicbor::to_vec((receiver, event));
         bytes.expect("writing to memory cannot fail").into()
     };
     let kind = match change {
         Change::Reset => Kind::Reset(true),
-        Change::Present(one) => Kind::Present(viewer_backup::Present {
+        Change::Present(one) => Kind::Present(viewer_checkpoint::Present {
             arrival: write_arrival(&one.arrival).collect(),
             departure: one
                 .departure
@@ -344,16 +344,16 @@ fn write_change(change: &Change) -> viewer_backup::Change {
                 .collect(),
         }),
         Change::Absent(identity) => Kind::Absent(identity.0),
-        Change::Queued(number, to, one) => Kind::Queued(viewer_backup::Queued {
+        Change::Queued(number, to, one) => Kind::Queued(viewer_checkpoint::Queued {
             number: *number,
             event: event(to, one),
         }),
         Change::Posted(number) => Kind::Posted(*number),
     };
-    viewer_backup::Change { kind: Some(kind) }
+    viewer_checkpoint::Change { kind: Some(kind) }
 }
 
-fn read_change(change: viewer_backup::Change) -> Option<Change> {
+fn read_change(change: viewer_checkpoint::Change) -> Option<Change> {
     let event = |bytes: &[u8]| {
         let (receiver, event): (Receiver, QueuedEvent) = minicbor::decode(bytes).ok()?;
         Some((receiver, Arc::new(event)))
