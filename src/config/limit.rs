@@ -2,7 +2,7 @@
 //!
 //! [`LimitConfig`] must be equal on all nodes, while [`NodeLimits`] may differ. Add new limits to
 //! [`NodeLimits`], because the hash of [`super::ClusterConfig`] must not change during a rolling
-//! upgrade. `docs/operations.md` lists all limits.
+//! upgrade. `docs/limits.md` lists all limits.
 
 use std::time::Duration;
 

@@ -336,15 +336,13 @@ fn durations_are_parsed_in_golang_syntax() {
     }
 }
 
-/// Returns the table rows of the "Limits" section in `docs/operations.md`, without headers.
+/// Returns the table rows of `docs/limits.md`, without headers.
 fn table_of_limits() -> Vec<String> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operations.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/limits.md");
     let page = std::fs::read_to_string(path).expect("is readable");
-    let section = page
-        .split("\n## ")
-        .find(|section| section.starts_with("Limits"));
-    let rows = section.expect("there is one").lines();
-    let rows = rows.filter(|line| line.starts_with("| ") && !line.starts_with("| limit |"));
+    let rows = page
+        .lines()
+        .filter(|line| line.starts_with("| ") && !line.starts_with("| limit |"));
     rows.map(str::to_owned).collect()
 }
 

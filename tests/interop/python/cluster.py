@@ -54,7 +54,7 @@ def free_udp_ports(count):
 
 
 def placement_weight(room, number):
-    """Mirrors `weight` in src/model/placement.rs: FNV-1a, mixed with SplitMix64."""
+    """Mirrors `weight` in src/model/routing.rs: FNV-1a, mixed with SplitMix64."""
 
     def mix(value):
         value = (value + 0x9E3779B97F4A7C15) % 2**64

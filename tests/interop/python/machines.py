@@ -92,7 +92,7 @@ class Machines:
         return done.stdout
 
     def spawn(self, name, script):
-        """Starts a script that runs a node in the foreground."""
+        """Starts a script that stays in the foreground, such as a node."""
         with (self.home(name) / "node.log").open("a") as log:
             self.network.processes.append(subprocess.Popen(self.shell(name, script), stdout=log, stderr=log))
 
@@ -100,7 +100,7 @@ class Machines:
         """Runs a section's blocks on the machines that their first lines name. Returns the last output."""
         section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
         assignments = "".join(f"{name}={shlex.quote(str(value))}\n" for name, value in variables.items())
-        for block in re.findall(r"^```\w*\n(.*?)^```$", section, re.MULTILINE | re.DOTALL):
+        for block in code_blocks(section):
             where = re.match(r"# On (n\d(?: and n\d)?|each machine)\b", block)
             assert where, f"this block does not say where it runs:\n{block}"
             for name in ADDRESSES if where[1] == "each machine" else where[1].split(" and "):
@@ -146,6 +146,10 @@ class Machines:
             await asyncio.gather(*(client.end() for client in clients))
 
         asyncio.run(scenario())
+
+
+def code_blocks(markdown):
+    return re.findall(r"^```\w*\n(.*?)^```$", markdown, re.MULTILINE | re.DOTALL)
 
 
 def build_package(folder):
