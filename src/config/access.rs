@@ -8,7 +8,8 @@ use std::path::Path;
 
 use serde_norway::Value;
 
-use super::{ApiKey, Config, ConfigError, Demo, Secret, Tls, TlsFiles, read};
+use super::file::{Demo, Tls};
+use super::{ApiKey, Config, ConfigError, Secret, TlsFiles, read};
 
 /// Minimum length of API secrets outside development mode. LiveKit's examples use secrets this
 /// short.

@@ -10,8 +10,9 @@ use flotilla_signal::config::FallbackConfig;
 use flotilla_signal::ice_servers::{IceServer, Login};
 use serde::Deserialize;
 
+use super::file::Tls;
 use super::value::Period;
-use super::{ConfigError, Tls, TlsFiles, access};
+use super::{ConfigError, TlsFiles, access};
 
 /// Default lifetime of credentials for an external TURN server, in seconds, as in LiveKit.
 const EXTERNAL_TTL_S: u32 = 4 * 3600;

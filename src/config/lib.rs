@@ -7,17 +7,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_norway::Value;
-use sha2::{Digest, Sha256};
+use sha2::Digest;
 use thiserror::Error;
 
 pub mod access;
 mod addresses;
+mod cluster;
 mod codecs;
 mod connectivity;
 mod discovery;
+mod file;
 pub mod keys;
 mod limit;
 pub mod reference;
@@ -29,7 +30,10 @@ pub mod strict;
 mod value;
 
 pub use addresses::{AddressConfig, ExternalIp};
+pub use cluster::ClusterConfig;
+use cluster::parse_cluster;
 pub use connectivity::{Connectivity, TurnConfig};
+use file::File;
 use limit::NodeFile;
 pub use limit::{LimitConfig, NodeLimits};
 pub use region::RegionConfig;
@@ -37,7 +41,6 @@ pub use room::{PlayoutDelayConfig, RoomConfig};
 pub use services::{Services, Webhooks};
 pub use shards::Shards;
 pub use value::parse_duration;
-use value::{IpList, Period};
 
 use flotilla_net::interfaces::wildcard;
 
@@ -91,35 +94,6 @@ impl ConfigError {
             reason: reason.into(),
         }
     }
-}
-
-/// Settings that must be equal on all nodes.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ClusterConfig {
-    /// Name of the cluster.
-    pub name: String,
-    /// Number of Raft voters per region.
-    pub voters: u16,
-    /// Raft heartbeat interval.
-    pub heartbeat: Duration,
-    /// Minimum Raft election timeout.
-    pub election_timeout_min: Duration,
-    /// Maximum Raft election timeout.
-    pub election_timeout_max: Duration,
-    /// Time after which an unreachable voter is replaced.
-    pub voter_replace_after: Duration,
-    /// Time after which an unreachable learner is removed. Zero keeps it forever.
-    pub node_remove_after: Duration,
-    /// Time without contact after which a node counts as unreachable.
-    pub failure_detection: Duration,
-    /// Time after which a reachable but unhealthy node is declared lost.
-    pub node_lost_after: Duration,
-    /// Maximum clock skew of a joining node.
-    pub clock_skew_max: Duration,
-    /// Default room settings.
-    pub room: RoomConfig,
-    /// Size limits for client input.
-    pub limit: LimitConfig,
 }
 
 /// An API key and its secret.
@@ -281,145 +255,6 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// Configured LiveKit keys that have no effect.
     pub ignored: Vec<strict::Ignored>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct File {
-    port: Option<u16>,
-    bind_addresses: Vec<String>,
-    shared_port: Option<u16>,
-    keys: serde_norway::Mapping,
-    key_file: Option<PathBuf>,
-    region: Option<String>,
-    development: bool,
-    enable_participant_data_blob: bool,
-    log_level: Option<String>,
-    prometheus_port: Option<u16>,
-    logging: Logging,
-    prometheus: Prometheus,
-    rtc: Rtc,
-    room: RoomConfig,
-    limit: LimitConfig,
-    signal: Signal,
-    cluster: Cluster,
-    admin: Admin,
-    drain: Drain,
-    rebalance: Rebalance,
-    demo: Demo,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Logging {
-    level: Option<String>,
-    json: bool,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Prometheus {
-    port: Option<u16>,
-    username: Option<String>,
-    password: Option<String>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Rtc {
-    bind_address: Option<IpAddr>,
-    node_ip: IpList,
-    standby_candidate: Option<bool>,
-    enable_loopback_candidate: Option<bool>,
-    #[serde(deserialize_with = "value::limit")]
-    datachannel_slow_threshold: usize,
-    #[serde(deserialize_with = "value::limit")]
-    data_channel_max_buffered_amount: usize,
-    shards: Option<u16>,
-    read_interval: Option<Period>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Signal {
-    ping_interval: Option<u32>,
-    ping_timeout: Option<u32>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Cluster {
-    name: Option<String>,
-    region: Option<String>,
-    node_id: Option<u64>,
-    data_dir: Option<PathBuf>,
-    bind: Option<String>,
-    advertise: Option<String>,
-    relay_ip: Option<IpAddr>,
-    relay_port: Option<u16>,
-    region_url: Option<String>,
-    region_networks: Vec<ipnet::IpNet>,
-    region_failure_detection: Option<Period>,
-    client_url: Option<String>,
-    secret: Option<String>,
-    secret_file: Option<PathBuf>,
-    seeds: Vec<String>,
-    bootstrap_expect: Option<u32>,
-    voters: Option<u16>,
-    heartbeat: Option<Period>,
-    election_timeout_min: Option<Period>,
-    election_timeout_max: Option<Period>,
-    voter_replace_after: Option<Period>,
-    node_remove_after: Option<Period>,
-    zone: Option<String>,
-    may_vote: Option<bool>,
-    previous_secrets: Vec<String>,
-    failure_detection: Option<Period>,
-    node_lost_after: Option<Period>,
-    clock_skew_max: Option<Period>,
-    tls: Tls,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Tls {
-    cert_file: Option<PathBuf>,
-    key_file: Option<PathBuf>,
-    ca_file: Option<PathBuf>,
-    client_ca_file: Option<PathBuf>,
-    domain: Option<String>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Admin {
-    bind: Option<String>,
-    advertise: Option<String>,
-    token: Option<String>,
-    token_file: Option<PathBuf>,
-    tls: Tls,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Drain {
-    notice: Option<Period>,
-    participants_per_second: Option<u32>,
-    timeout: Option<Period>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Rebalance {
-    participants_per_second: Option<u32>,
-    after: Option<Period>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct Demo {
-    enabled: bool,
-    allow_kill: bool,
 }
 
 impl Config {
@@ -669,81 +504,6 @@ impl Config {
         let pair = |one: &ApiKey| (one.key.clone(), one.secret.clone());
         self.keys.iter().map(pair).collect()
     }
-}
-
-impl ClusterConfig {
-    /// Returns the hash that nodes compare to detect a configuration mismatch.
-    #[must_use]
-    pub fn hash(&self) -> [u8; 32] {
-        // Hashing the `Debug` output is safe, because it is stable within a software version. Nodes
-        // compare their versions before their hashes.
-        Sha256::digest(format!("{self:?}")).into()
-    }
-}
-
-/// A shorter time would remove nodes that only restart.
-const NODE_REMOVE_AFTER_MIN: Duration = Duration::from_secs(5);
-
-fn parse_cluster(file: &File) -> Result<ClusterConfig, ConfigError> {
-    let given = &file.cluster;
-    let period = |given: &Option<Period>, default_ms: u64| {
-        given
-            .as_ref()
-            .map_or(Duration::from_millis(default_ms), |period| period.0)
-    };
-    let cluster = ClusterConfig {
-        name: given.name.clone().unwrap_or_else(|| "flotilla".into()),
-        voters: given.voters.unwrap_or(3),
-        heartbeat: period(&given.heartbeat, 50),
-        election_timeout_min: period(&given.election_timeout_min, 150),
-        election_timeout_max: period(&given.election_timeout_max, 300),
-        voter_replace_after: period(&given.voter_replace_after, 30_000),
-        node_remove_after: period(&given.node_remove_after, 3_600_000),
-        failure_detection: period(&given.failure_detection, 500),
-        node_lost_after: period(&given.node_lost_after, 10_000),
-        clock_skew_max: period(&given.clock_skew_max, 5_000),
-        room: file.room.clone(),
-        limit: LimitConfig {
-            participants_max: 0,
-            ..file.limit.clone()
-        },
-    };
-    if !matches!(cluster.voters, 1 | 3 | 5 | 7) {
-        return Err(ConfigError::value("cluster.voters", "must be 1, 3, 5 or 7"));
-    }
-    let remove_after = cluster.node_remove_after;
-    if !remove_after.is_zero() && remove_after < NODE_REMOVE_AFTER_MIN {
-        let reason = "must be at least 5s, or 0s to keep unreachable nodes forever";
-        return Err(ConfigError::value("cluster.node_remove_after", reason));
-    }
-    if cluster.heartbeat.is_zero() || cluster.election_timeout_min < cluster.heartbeat * 2 {
-        return Err(ConfigError::value(
-            "cluster.election_timeout_min",
-            "must be at least twice cluster.heartbeat",
-        ));
-    }
-    if cluster.election_timeout_max <= cluster.election_timeout_min {
-        return Err(ConfigError::value(
-            "cluster.election_timeout_max",
-            "must be greater than cluster.election_timeout_min",
-        ));
-    }
-    // Bound the failure detection timeout. A shorter timeout mistakes scheduling delays for
-    // failures. With a longer timeout, clients disconnect before a failure is detected.
-    let sane = Duration::from_millis(100)..=Duration::from_secs(60);
-    if !sane.contains(&cluster.failure_detection) {
-        return Err(ConfigError::value(
-            "cluster.failure_detection",
-            "must be between 100ms and 60s",
-        ));
-    }
-    if cluster.node_lost_after < cluster.failure_detection {
-        return Err(ConfigError::value(
-            "cluster.node_lost_after",
-            "must not be less than cluster.failure_detection",
-        ));
-    }
-    Ok(cluster)
 }
 
 /// Deserializes the YAML tree. An error names the offending key.

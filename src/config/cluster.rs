@@ -1,0 +1,113 @@
+//! The settings that must be equal on all nodes. A joining node's are compared with the cluster's.
+
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use crate::file::File;
+use crate::value::Period;
+use crate::{ConfigError, LimitConfig, RoomConfig};
+
+/// Settings that must be equal on all nodes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClusterConfig {
+    /// Name of the cluster.
+    pub name: String,
+    /// Number of Raft voters per region.
+    pub voters: u16,
+    /// Raft heartbeat interval.
+    pub heartbeat: Duration,
+    /// Minimum Raft election timeout.
+    pub election_timeout_min: Duration,
+    /// Maximum Raft election timeout.
+    pub election_timeout_max: Duration,
+    /// Time after which an unreachable voter is replaced.
+    pub voter_replace_after: Duration,
+    /// Time after which an unreachable learner is removed. Zero keeps it forever.
+    pub node_remove_after: Duration,
+    /// Time without contact after which a node counts as unreachable.
+    pub failure_detection: Duration,
+    /// Time after which a reachable but unhealthy node is declared lost.
+    pub node_lost_after: Duration,
+    /// Maximum clock skew of a joining node.
+    pub clock_skew_max: Duration,
+    /// Default room settings.
+    pub room: RoomConfig,
+    /// Size limits for client input.
+    pub limit: LimitConfig,
+}
+
+impl ClusterConfig {
+    /// Returns the hash that nodes compare to detect a configuration mismatch.
+    #[must_use]
+    pub fn hash(&self) -> [u8; 32] {
+        // Hashing the `Debug` output is safe, because it is stable within a software version. Nodes
+        // compare their versions before their hashes.
+        Sha256::digest(format!("{self:?}")).into()
+    }
+}
+
+/// A shorter time would remove nodes that only restart.
+const NODE_REMOVE_AFTER_MIN: Duration = Duration::from_secs(5);
+
+pub(crate) fn parse_cluster(file: &File) -> Result<ClusterConfig, ConfigError> {
+    let given = &file.cluster;
+    let period = |given: &Option<Period>, default_ms: u64| {
+        given
+            .as_ref()
+            .map_or(Duration::from_millis(default_ms), |period| period.0)
+    };
+    let cluster = ClusterConfig {
+        name: given.name.clone().unwrap_or_else(|| "flotilla".into()),
+        voters: given.voters.unwrap_or(3),
+        heartbeat: period(&given.heartbeat, 50),
+        election_timeout_min: period(&given.election_timeout_min, 150),
+        election_timeout_max: period(&given.election_timeout_max, 300),
+        voter_replace_after: period(&given.voter_replace_after, 30_000),
+        node_remove_after: period(&given.node_remove_after, 3_600_000),
+        failure_detection: period(&given.failure_detection, 500),
+        node_lost_after: period(&given.node_lost_after, 10_000),
+        clock_skew_max: period(&given.clock_skew_max, 5_000),
+        room: file.room.clone(),
+        limit: LimitConfig {
+            participants_max: 0,
+            ..file.limit.clone()
+        },
+    };
+    if !matches!(cluster.voters, 1 | 3 | 5 | 7) {
+        return Err(ConfigError::value("cluster.voters", "must be 1, 3, 5 or 7"));
+    }
+    let remove_after = cluster.node_remove_after;
+    if !remove_after.is_zero() && remove_after < NODE_REMOVE_AFTER_MIN {
+        let reason = "must be at least 5s, or 0s to keep unreachable nodes forever";
+        return Err(ConfigError::value("cluster.node_remove_after", reason));
+    }
+    if cluster.heartbeat.is_zero() || cluster.election_timeout_min < cluster.heartbeat * 2 {
+        return Err(ConfigError::value(
+            "cluster.election_timeout_min",
+            "must be at least twice cluster.heartbeat",
+        ));
+    }
+    if cluster.election_timeout_max <= cluster.election_timeout_min {
+        return Err(ConfigError::value(
+            "cluster.election_timeout_max",
+            "must be greater than cluster.election_timeout_min",
+        ));
+    }
+    // Bound the failure detection timeout. A shorter timeout mistakes scheduling delays for
+    // failures. With a longer timeout, clients disconnect before a failure is detected.
+    let sane = Duration::from_millis(100)..=Duration::from_secs(60);
+    if !sane.contains(&cluster.failure_detection) {
+        return Err(ConfigError::value(
+            "cluster.failure_detection",
+            "must be between 100ms and 60s",
+        ));
+    }
+    if cluster.node_lost_after < cluster.failure_detection {
+        return Err(ConfigError::value(
+            "cluster.node_lost_after",
+            "must not be less than cluster.failure_detection",
+        ));
+    }
+    Ok(cluster)
+}
