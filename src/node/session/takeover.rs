@@ -18,7 +18,8 @@ use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, m
 use flotilla_signal::token::Claims;
 use tracing::info;
 
-use super::{Link, PendingClaim, Sessions, Task};
+use super::task::{PendingClaim, Task};
+use super::{Link, Sessions};
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::receipt::Pending;
@@ -134,7 +135,7 @@ impl Sessions {
             return None;
         }
         info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
-        let mut task = self.task(session, single, inbox.clone(), link);
+        let mut task = Task::new(self, session, single, inbox.clone(), link);
         task.shard = self.shards.assign(task.session.room(), shard);
 
         task.former = (former, former_epoch);
@@ -182,7 +183,7 @@ impl Sessions {
         let (now, departures) = (Instant::now(), self.hub.departures(&name));
         let adopting = self.adopting(connect.clone(), participant);
         let session = Session::resume_viewer(now, adopting, room, viewers, departures);
-        let mut task = self.task(session, single, inbox.clone(), Link::upgrading(now));
+        let mut task = Task::new(self, session, single, inbox.clone(), Link::upgrading(now));
         task.shard = shard;
         task.spawn(receiver);
         Some(inbox)

@@ -1,0 +1,724 @@
+//! A participant's task: runs one `flotilla_signal::session::Session` and executes its outputs.
+//!
+//! The task's inbox receives signal requests, room events, media events and data messages. The task
+//! sends replies to the client, proposals to Raft, commands to the room's shard, and data messages
+//! to the hub.
+
+use std::fmt;
+use std::future::Future;
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotilla_media::backlog::Share;
+use flotilla_media::command::{Command as EngineCommand, PeerId};
+use flotilla_model::State;
+use flotilla_model::cluster::NodeState;
+use flotilla_model::command::{Command, Reply};
+use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::id::{Epoch, NodeId, RequestId};
+use flotilla_model::participant::LeaveReason;
+use flotilla_raft::{Change, ReadError};
+use flotilla_signal::media as signal_media;
+use flotilla_signal::proto::signal_request::Message as RequestMessage;
+use flotilla_signal::session::{
+    Claimed, Close, CommitError, Discards, Input, Output, Resuming, Session, resume_refusal,
+};
+use flotilla_signal::whip;
+use futures_util::FutureExt as _;
+use prost::Message as _;
+use tokio::sync::oneshot;
+use tracing::{Instrument as _, debug, error, info, trace, warn};
+
+use super::Sessions;
+use super::commit::{Commit, Role};
+use super::link::Link;
+use crate::budget::{self, WriteBudget};
+use crate::clock::sleep_until;
+use crate::inbox::connection::Connection;
+use crate::inbox::{Inbox, InboxReceiver, Message};
+use crate::peers::{self, SessionKey, Transports};
+use crate::proposal::new_request;
+use crate::receipt::{Pending, Receipt};
+use crate::shard::{Assignment, ShardCommand, ShardHandle};
+use crate::takeover::checkpoint::CheckpointSender;
+
+/// How long a client that was told to resume may take to close its connection.
+const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of responses buffered before the WebSocket opens.
+const EARLY_RESPONSES_MAX: usize = 256;
+
+/// A forwarding node counts as failed after this silence. Its connections end after at least 1.5 s.
+const FORWARDER_SILENCE: Duration = Duration::from_millis(1400);
+
+pub(super) type PendingClaim = Pin<Box<dyn Future<Output = (Claimed, Transports)> + Send>>;
+type Read = Pin<Box<dyn Future<Output = Result<Arc<State>, ReadError>> + Send>>;
+type Proposal = Pin<Box<dyn Future<Output = (RequestId, Result<Reply, CommitError>)> + Send>>;
+
+struct Delayed {
+    until: Instant,
+    request: RequestId,
+    command: Command,
+}
+
+pub(super) struct Task {
+    pub(super) node: Arc<Sessions>,
+    pub(super) session: Session,
+    pub(super) key: SessionKey,
+    pub(super) shard: Assignment,
+    /// The shard that a joining client gets if it becomes a viewer.
+    viewer_shard: Option<Assignment>,
+    single: bool,
+    inbox: Inbox,
+    pub(super) link: Link,
+    proposal: Option<Proposal>,
+    /// The linearizable read in flight.
+    read: Option<Read>,
+    /// Rate limiter for this session's Raft log writes.
+    budget: WriteBudget,
+    /// A proposal delayed by the rate limit.
+    delayed: Option<Delayed>,
+    /// Whether the last proposal's outcome is unknown, so that it may still commit.
+    is_unsettled: bool,
+    /// The takeover claim in flight.
+    claim: Option<PendingClaim>,
+    /// The epoch at which this node took the session over. Cleared at the first media packet.
+    pub(super) adopted: Option<Epoch>,
+    /// The participant's home and epoch before this node took the session over.
+    pub(super) former: (NodeId, Epoch),
+    /// Transport keys from the previous home. The task stores them until it creates the peer
+    /// connections.
+    transports: Transports,
+    pub(super) checkpoints: CheckpointSender,
+    /// Set when another node claims this session. The task that handles the claim waits on this
+    /// channel until the session has ended.
+    on_release: Option<oneshot::Sender<()>>,
+    /// Delays the acknowledgement of the client's current data message until all destination nodes
+    /// have the message.
+    receipt: Option<Receipt>,
+    /// Backpressure guard of the data message being handled.
+    share: Option<Share>,
+    /// Whether the session has registered its inbox with its shard.
+    pub(super) attached: bool,
+    /// The session's discard counters at the last metrics update.
+    discards: Discards,
+    ended: Option<LeaveReason>,
+}
+
+impl Task {
+    pub(super) fn new(
+        node: &Arc<Sessions>,
+        session: Session,
+        single: bool,
+        inbox: Inbox,
+        link: Link,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            key: node.shards.new_session_key(),
+            shard: node.shards.assign(session.room(), None),
+            viewer_shard: None,
+            session,
+            single,
+            inbox,
+            link,
+            budget: WriteBudget::new(node.writes.session, Instant::now()),
+            delayed: None,
+            is_unsettled: false,
+            proposal: None,
+            read: None,
+            claim: None,
+            adopted: None,
+            former: Default::default(),
+            transports: Transports::default(),
+            checkpoints: CheckpointSender::new(node.takeover.clone()),
+            on_release: None,
+            receipt: None,
+            share: None,
+            attached: false,
+            discards: Discards::default(),
+            ended: None,
+        }
+    }
+
+    pub(super) fn spawn(mut self, receiver: InboxReceiver) {
+        let (sid, room) = (self.session.sid(), self.session.room());
+        let identity = self.session.identity().as_str();
+        let span = tracing::info_span!("session", room = %room, identity, participant = %sid);
+        // `run` borrows `self`, because taking it by value would store two copies in the future.
+        tokio::spawn(async move { self.run(receiver).await }.instrument(span));
+    }
+
+    async fn run(&mut self, mut receiver: InboxReceiver) {
+        let node = self.node.clone();
+        let (room, sid, identity) = (
+            self.session.room().clone(),
+            self.session.sid().clone(),
+            self.session.identity().clone(),
+        );
+        let started = Instant::now();
+        let outcome = AssertUnwindSafe(self.event_loop(&mut receiver))
+            .catch_unwind()
+            .await;
+        if outcome.is_ok() {
+            self.start_proxy(&mut receiver).await;
+        }
+        node.hub.unregister(&room, &sid, &self.inbox);
+        self.shard.handle.send(ShardCommand::Detach(self.key)).await;
+        // Unblock any takeover claim that waits for this session to end.
+        drop(receiver);
+        if let Some(on_release) = self.on_release.take() {
+            let _ = on_release.send(());
+        }
+        let left_in_log = match outcome {
+            Ok(Some(reason)) => {
+                // A session that moves to another node ends without a reason.
+                if reason == LeaveReason::Unknown {
+                    info!("session ended on this node");
+                } else {
+                    info!(?reason, "participant left");
+                }
+                false
+            }
+            Ok(None) => {
+                warn!(
+                    "a session fell too far behind its room, so its client must rejoin; check the CPU load of this node"
+                );
+                node.metrics.session_overruns.inc();
+                true
+            }
+            Err(_) => {
+                error!(
+                    "a session panicked, and its participant leaves; this is a bug in Flotilla, please report it"
+                );
+                node.metrics.session_panics.inc();
+                true
+            }
+        };
+        node.metrics
+            .session_duration
+            .observe(started.elapsed().as_secs_f64() * 1000.0);
+        if left_in_log {
+            let reason = LeaveReason::StateMismatch;
+            let leave = Command::Leave {
+                room,
+                identity,
+                sid: Some(sid),
+                reason,
+                revoke_before: None,
+                epoch: self.session.epoch(),
+            };
+            if let Err(error) = self.commit(new_request(), &leave).run(leave).await {
+                debug!(%error, "leaving failed");
+            }
+        }
+    }
+
+    /// Runs until the session ends. Returns the leave reason, or `None` if the inbox overflowed.
+    async fn event_loop(&mut self, receiver: &mut InboxReceiver) -> Option<LeaveReason> {
+        self.drain().await;
+        loop {
+            if let Some(reason) = self.ended {
+                return Some(reason);
+            }
+            let wake = match (self.session.deadline(), self.link.deadline()) {
+                (Some(a), Some(b)) => Some(a.min(b)),
+                (a, b) => a.or(b),
+            };
+            let was_viewer = self.session.is_viewer();
+            tokio::select! {
+                message = receiver.receive() => match message {
+                    Some(message) => self.handle_message(message).await,
+                    None => {
+                        self.request_full_reconnect();
+                        return None;
+                    }
+                },
+                (request, result) = finish(&mut self.proposal) => {
+                    self.proposal = None;
+                    self.handle_committed(request, result);
+                }
+                (claimed, transports) = finish(&mut self.claim) => {
+                    self.claim = None;
+                    self.transports = transports;
+                    self.pass_departures(Instant::now());
+                    self.session.handle(Instant::now(), Input::Claimed(Box::new(claimed)));
+                }
+                result = finish(&mut self.read) => {
+                    self.read = None;
+                    let state = result.as_deref();
+                    let state = state.map_err(|error| CommitError::Unavailable(error.to_string()));
+                    self.session.handle(Instant::now(), Input::Read(state));
+                }
+                () = sleep_until(wake) => self.timeout(),
+                () = sleep_until(self.delayed.as_ref().map(|delayed| delayed.until)) => {
+                    self.propose_delayed();
+                }
+            }
+            self.drain().await;
+            if self.session.is_leaving() {
+                // The participant is leaving. Propose any command that the rate limit holds back,
+                // because the leave would have to wait behind it.
+                self.propose_delayed();
+            }
+            (self.receipt, self.share) = (None, None);
+            self.count_discards();
+            if self.link.is_http() {
+                continue;
+            }
+            if was_viewer && !self.session.is_viewer() {
+                self.begin_checkpoints().await;
+            } else if self.session.take_snapshot_changed() && !self.session.is_viewer() {
+                self.checkpoint_session();
+            }
+        }
+    }
+
+    pub(super) fn count_discards(&mut self) {
+        let present = self.session.discards();
+        if present == self.discards {
+            return;
+        }
+        let counted = std::mem::replace(&mut self.discards, present);
+        let counts = present.by_reason().into_iter().zip(counted.by_reason());
+        for ((reason, count), (_, before)) in counts {
+            let counter = &self.node.metrics.session_discards;
+            counter
+                .with_label_values(&[reason])
+                .inc_by(count.saturating_sub(before));
+        }
+    }
+
+    fn timeout(&mut self) {
+        let now = Instant::now();
+        if self.link.deadline().is_some_and(|by| by <= now) {
+            self.lose_connection(now);
+        } else {
+            self.session.handle(now, Input::Timeout);
+        }
+    }
+
+    async fn handle_message(&mut self, message: Message) {
+        let now = Instant::now();
+        if let Link::Open(connection) = &self.link {
+            self.session.set_signal_activity(connection.activity());
+        }
+        match message {
+            Message::Event { change, index } => self.handle_event(now, &change, index),
+            Message::Batch(batch) => self.session.handle(now, Input::Batch(&batch)),
+            Message::Refresh(ref room, viewers) => {
+                self.session.handle(now, Input::Refresh { room, viewers })
+            }
+            Message::Senders(changes) => self.session.handle(now, Input::Senders(&changes)),
+            Message::Viewer(change) => self.session.handle(now, Input::Viewer(change)),
+            Message::Media(event) => {
+                trace!(event = variant(&event), "from media");
+                self.record_first_packet(&event);
+                self.session.handle(now, Input::Media(event));
+            }
+            Message::Sent {
+                target,
+                channel,
+                payload,
+                number,
+                share,
+            } => {
+                self.receipt = receipt_of(&self.shard.handle, self.key.peer(target), number);
+                self.share = Some(share);
+                let event = signal_media::Event::Data { channel, payload };
+                self.session.handle(now, Input::Media(event));
+            }
+            Message::Data(data, share) => {
+                self.share = share;
+                self.session.handle(now, Input::Data(data));
+            }
+            Message::EarlyData(data) => self.session.handle(now, Input::EarlyData(data)),
+            Message::ReplaysPending(is_pending) => {
+                self.session.handle(now, Input::ReplaysPending(is_pending));
+            }
+            Message::Speakers(levels) => self.session.handle(now, Input::Speakers(&levels)),
+            Message::Request {
+                connection,
+                request,
+            } => {
+                let leaves = matches!(request.message, Some(RequestMessage::Leave(_)));
+                let is_current = match &self.link {
+                    Link::Open(current) => current.id() == connection,
+                    Link::Closed { last } => *last == connection && leaves,
+                    _ => false,
+                };
+                if is_current {
+                    trace!(message = variant(&request.message), "from the client");
+                    self.session.handle(now, Input::Request(request));
+                }
+            }
+            Message::Patch(patch, responder) => {
+                if let Some(id) = self.link.add_request(responder) {
+                    self.session.handle(now, Input::Patch { id, patch: *patch });
+                }
+            }
+            Message::Connected(connection) => {
+                let before = std::mem::replace(&mut self.link, Link::Open(connection.clone()));
+                if let Link::Upgrading { early, .. } = before
+                    && !early.into_iter().all(|one| connection.send_encoded(one))
+                {
+                    self.lose_connection(now);
+                }
+            }
+            Message::Resume(resuming, connection) => self.resume(now, resuming, connection),
+            Message::SignalClosed { connection } => {
+                let is_current = match &self.link {
+                    Link::Open(current) => current.id() == connection,
+                    _ => connection == 0,
+                };
+                if is_current {
+                    self.lose_connection(now);
+                }
+            }
+            Message::Checkpoint {
+                target,
+                snapshot,
+                credit,
+                is_routine,
+            } => {
+                self.checkpoint_connection(target, snapshot, credit, is_routine)
+                    .await
+            }
+            Message::Release(epoch, gone) => {
+                // Ignore a takeover claim unless its epoch is newer than this session's epoch.
+                if self.session.epoch().is_none_or(|own| own < epoch) {
+                    self.on_release = Some(gone);
+                    self.link.close();
+                    self.ended = Some(LeaveReason::Unknown);
+                }
+            }
+            Message::EngineLost { is_cause } => {
+                self.attached = false;
+                // Do not restore the connection that crashed the engine: it could crash the new
+                // engine too.
+                let lost = if is_cause {
+                    signal_media::Event::Lost
+                } else {
+                    signal_media::Event::Restarted
+                };
+                self.session.handle(now, Input::Media(lost));
+            }
+            Message::Snapshot(state) => {
+                let room = state.rooms.get(self.session.room());
+                let room = room.cloned();
+                let room = room.as_ref();
+                self.session.handle(now, Input::Snapshot { room });
+            }
+            // Rebalancing and an expired lease also ask clients to move. WHIP and WHEP clients cannot.
+            Message::Drain if self.link.is_http() && !self.is_draining() => {}
+            Message::Drain => self.session.handle(now, Input::Drain),
+            Message::LeaseExpired => self.session.handle(now, Input::LeaseExpired),
+            Message::LeaseRenewed => self.session.handle(now, Input::LeaseRenewed),
+            Message::Stopping if !self.session.is_whip_publisher() => {}
+            Message::Stopping | Message::Shutdown => self.session.handle(now, Input::Shutdown),
+        }
+    }
+
+    fn is_draining(&self) -> bool {
+        let state = self.node.group.state();
+        let own = state.nodes.get(&self.node.config.node);
+        own.is_some_and(|own| own.state == NodeState::Draining)
+    }
+
+    fn handle_event(&mut self, now: Instant, change: &Change, index: usize) {
+        let Some(Event::Room {
+            room: name,
+            change: event,
+            ..
+        }) = change.events.get(index)
+        else {
+            return;
+        };
+        if let RoomEvent::TrackPublished { publisher, track } = event
+            && publisher.sid == *self.session.sid()
+        {
+            info!(track = %track.sid, kind = ?track.kind, source = ?track.source, "track published");
+        }
+        let input = Input::Event {
+            change: event,
+            room: change.state.rooms.get(name),
+        };
+        self.session.handle(now, input);
+    }
+
+    /// Handles a resume. An unauthorized resume is refused and leaves the session unchanged.
+    fn resume(&mut self, now: Instant, resuming: Box<Resuming>, connection: Connection) {
+        let may_have = resuming
+            .parameters
+            .reconnect
+            .as_ref()
+            .is_some_and(|reconnect| self.session.is_resumable_by(&resuming.claims, reconnect));
+        if !may_have {
+            let _ = connection.send(&resume_refusal());
+            connection.close();
+            return;
+        }
+        self.link.close();
+        self.link = Link::Open(connection);
+        self.node.hub.count_resume();
+        info!("participant resumed");
+        self.pass_departures(now);
+        self.session.handle(now, Input::Resume(resuming));
+    }
+
+    fn pass_departures(&mut self, now: Instant) {
+        let departures = self.node.hub.departures(self.session.room());
+        self.session.handle(now, Input::Departures(departures));
+        self.pass_roster();
+    }
+
+    fn lose_connection(&mut self, now: Instant) {
+        if self.link.take_connection().is_none() && self.link.deadline().is_some() {
+            self.link = Link::Closed { last: 0 };
+        }
+        let input = match self.session.forwarder() {
+            Some(node) if !self.node.hub.mesh().is_alive(node, FORWARDER_SILENCE) => {
+                Input::ForwarderLost
+            }
+            _ => Input::SignalClosed,
+        };
+        self.session.handle(now, input);
+        if !self.node.shards.lease().holds(now) {
+            self.session.handle(now, Input::LeaseExpired);
+        }
+    }
+
+    async fn drain(&mut self) {
+        while let Some(output) = self.session.poll() {
+            match output {
+                Output::Reply(response) => {
+                    trace!(message = variant(&response.message), "to the client");
+                    self.reply(response.encode_to_vec().into());
+                }
+                Output::Encoded(response) => self.reply(response),
+                Output::Propose { request, command } => self.propose(request, command),
+                Output::Claim { epoch, replaced } => {
+                    self.claim = Some(self.claim(epoch, replaced).await);
+                }
+                Output::Read => {
+                    let remote = self.node.remote.clone();
+                    self.read = Some(Box::pin(async move { remote.read().await }));
+                }
+                Output::Media(command) => self.send_media_command(command).await,
+                Output::Data(data) => {
+                    let mut pending = Pending::default();
+                    if !self.session.is_viewer() {
+                        (pending.receipt, pending.share) =
+                            (self.receipt.clone(), self.share.clone());
+                    }
+                    self.node.hub.distribute(self.session.room(), data, pending);
+                }
+                Output::Http { id, result } => {
+                    if matches!(result, Ok(whip::Response::Created { .. })) {
+                        info!(is_viewer = self.session.is_viewer(), "participant joined");
+                    }
+                    self.link.respond(id, result);
+                }
+                Output::Refuse(refusal) if self.link.is_http() => {
+                    self.link.respond(0, Err(refusal))
+                }
+                Output::Refuse(refusal) => _ = self.link.admit(Err(refusal)),
+                Output::Close(Close::Signal) => self.link.close(),
+                Output::Close(Close::Graceful) => {
+                    if let Some(connection) = self.link.take_connection() {
+                        tokio::spawn(async move {
+                            tokio::time::sleep(GRACEFUL_CLOSE_TIMEOUT).await;
+                            connection.close();
+                        });
+                    }
+                }
+                Output::Close(Close::Session { reason }) => {
+                    self.link.close();
+                    self.ended = Some(reason);
+                    return;
+                }
+            }
+        }
+    }
+
+    fn reply(&mut self, response: Bytes) {
+        // The first signalling response means that the join has committed.
+        match self.link.admit(Ok(())) {
+            Some(true) => {
+                info!(is_viewer = self.session.is_viewer(), "participant joined");
+                self.link = Link::upgrading(Instant::now());
+            }
+            Some(false) => self.inbox.deliver(Message::SignalClosed { connection: 0 }),
+            None => {}
+        }
+        match &mut self.link {
+            Link::Open(connection) => {
+                let is_queued = connection.send_encoded(response);
+                if !is_queued {
+                    let connection = connection.id();
+                    debug!("the client does not read; cutting it off");
+                    self.node.metrics.slow_sockets.inc();
+                    self.inbox.deliver(Message::SignalClosed { connection });
+                }
+            }
+            Link::Upgrading { early, .. } if early.len() < EARLY_RESPONSES_MAX => {
+                early.push(response);
+            }
+            _ => {}
+        }
+    }
+
+    fn propose(&mut self, request: RequestId, command: Command) {
+        assert!(
+            self.proposal.is_none() && self.delayed.is_none(),
+            "a session proposes one change at a time"
+        );
+        let bytes = budget::size(&command);
+        let now = Instant::now();
+        let wait = match bytes {
+            0 => Duration::ZERO,
+            _ => self.budget.take(now, bytes),
+        };
+        if wait.is_zero() {
+            self.propose_now(request, command);
+        } else {
+            let limited = &self.node.metrics.writes_limited;
+            limited.with_label_values(&["session"]).inc();
+            self.delayed = Some(Delayed {
+                until: now + wait,
+                request,
+                command,
+            });
+        }
+    }
+
+    fn propose_delayed(&mut self) {
+        if let Some(delayed) = self.delayed.take() {
+            self.propose_now(delayed.request, delayed.command);
+        }
+    }
+
+    fn propose_now(&mut self, request: RequestId, command: Command) {
+        let commit = self.commit(request, &command);
+        self.proposal = Some(Box::pin(
+            async move { (request, commit.run(command).await) },
+        ));
+    }
+
+    fn commit(&mut self, request: RequestId, command: &Command) -> Commit {
+        let role = match command {
+            Command::Join(join) if join.audience_after.is_some() => {
+                self.shard.release();
+                let shard = self.node.shards.assign_viewer(&join.room);
+                Role::MayBeViewer(self.viewer_shard.insert(shard).handle.index as u16)
+            }
+            _ if self.session.is_viewer() => Role::Viewer,
+            _ => Role::Logged,
+        };
+        Commit {
+            node: self.node.clone(),
+            origin: self.session.origin(),
+            request,
+            is_unsettled: self.is_unsettled,
+            role,
+        }
+    }
+
+    fn handle_committed(&mut self, request: RequestId, result: Result<Reply, CommitError>) {
+        self.is_unsettled = matches!(result, Err(CommitError::Unavailable(_)));
+        if matches!(self.link, Link::Admitting(_)) {
+            self.pass_roster();
+        }
+        self.session
+            .handle(Instant::now(), Input::Committed { request, result });
+        match self.viewer_shard.take() {
+            Some(shard) if self.session.is_viewer() => self.shard = shard,
+            Some(_) => self.shard = self.node.shards.assign(self.session.room(), None),
+            None => {}
+        }
+    }
+
+    fn pass_roster(&mut self) {
+        let room = self.session.room();
+        let (infos, viewers) = self.node.hub.with_rooms(|rooms, _| rooms.roster(room));
+        self.session.set_roster(infos, viewers);
+    }
+
+    /// Registers the session's inbox with its shard, unless already registered.
+    pub(super) async fn attach(&mut self) {
+        if !std::mem::replace(&mut self.attached, true) {
+            let attach =
+                ShardCommand::Attach(self.key, self.session.sid().clone(), self.inbox.clone());
+            self.shard.handle.send(attach).await;
+        }
+    }
+
+    async fn send_media_command(&mut self, command: signal_media::Command) {
+        self.attach().await;
+        let creates_peers = matches!(command, signal_media::Command::CreatePeers { .. });
+        if creates_peers {
+            self.node.takeover.stop_enforcing(self.key).await;
+        }
+        let may_be_lost = matches!(
+            command,
+            signal_media::Command::SendData {
+                channel: signal_media::Channel::Lossy | signal_media::Channel::DataTrack,
+                ..
+            }
+        );
+        for mut command in peers::command(self.key, self.single, command, &mut self.transports) {
+            if let EngineCommand::SendData { share, .. } = &mut command {
+                share.clone_from(&self.share);
+            }
+            if may_be_lost {
+                self.shard.handle.offer(ShardCommand::Engine(command));
+            } else {
+                self.shard.handle.command(command).await;
+            }
+        }
+        if creates_peers {
+            self.update_standby(true).await;
+        }
+    }
+
+    /// Tells the client to join again, and closes the signal connection.
+    fn request_full_reconnect(&mut self) {
+        if let Some(connection) = self.link.take_connection() {
+            let _ = connection.send(&resume_refusal());
+            connection.close();
+        }
+    }
+}
+
+/// Awaits the future if there is one. Otherwise never resolves.
+async fn finish<T>(pending: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>) -> T {
+    match pending {
+        Some(pending) => pending.await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Creates a guard that notifies the media engine once all destination nodes have data message
+/// `number`. Returns `None` for number 0, which needs no notification.
+fn receipt_of(shard: &ShardHandle, peer: PeerId, number: u64) -> Option<Receipt> {
+    if number == 0 {
+        return None;
+    }
+    let shard = shard.clone();
+    Some(Receipt::new(move || {
+        // Drop the notification if the shard's queue is full. The engine then acknowledges the
+        // client's message after a timeout.
+        let safe = EngineCommand::DataReplicated { peer, number };
+        let _ = shard.offer(ShardCommand::Engine(safe));
+    }))
+}
+
+/// Returns an enum variant's name for logging, without its fields, which may be secret or long.
+fn variant(value: &impl fmt::Debug) -> String {
+    let text = format!("{value:?}");
+    let text = text.strip_prefix("Some(").unwrap_or(&text);
+    text.split(['(', ' ']).next().unwrap_or_default().to_owned()
+}
