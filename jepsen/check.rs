@@ -15,7 +15,6 @@ pub(crate) mod registers;
 pub(crate) mod revocation;
 pub(crate) mod sets;
 pub(crate) mod versioned;
-pub(crate) mod wgl;
 
 use serde::Serialize;
 

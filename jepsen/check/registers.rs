@@ -1,23 +1,16 @@
 //! Checks that room and participant metadata are linearizable registers. All keys are checked with
-//! the versions in the responses. A sample of keys also gets a linearizability search.
+//! the versions in the responses. [`crate::porcupine`] searches a sample of keys without them.
 
 use std::collections::BTreeMap;
 
 use super::CheckResult;
 use super::versioned::{self, Access, Versions};
-use super::wgl::{self, Validity};
 use crate::history::{Kind, Operation, spans};
 
 /// Key prefix of room metadata in the operation history. A room's version increases only on writes.
 pub(crate) const ROOMS: &str = "room ";
 /// The value recorded for a read of a missing key.
 pub(crate) const ABSENT: &str = "(absent)";
-/// Maximum number of operations on a key for the linearizability search. Keys with more get only
-/// the version check.
-const SEARCHED_MAX: usize = 400;
-/// Maximum number of steps in the linearizability search of one key. Reaching it takes a few tenths
-/// of a second.
-const STEPS_MAX: u64 = 400_000;
 
 /// Groups the history's `read` and `write` operations by key.
 pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>> {
@@ -54,40 +47,23 @@ pub(crate) fn accesses(operations: &[Operation]) -> BTreeMap<String, Vec<Access>
     keys
 }
 
-/// Runs two linearizability checks. The first orders each key's operations by the versions that the
-/// server reported. The second searches for a valid order, on a sample of about `searched` keys.
-pub(crate) fn check(operations: &[Operation], searched: usize) -> [CheckResult; 2] {
+/// Orders each key's operations by the versions that the server reported.
+pub(crate) fn check(operations: &[Operation]) -> CheckResult {
     let keys = accesses(operations);
     let mut by_version = CheckResult::new("registers by version");
-    let mut by_search = CheckResult::new("registers by search");
+
     let total: usize = keys.values().map(Vec::len).sum();
     by_version.summary = format!("{total} operations on {} keys", keys.len());
-    let step = keys.len().div_ceil(searched.max(1)).max(1);
-    let (mut tried, mut tried_operations) = (0, 0);
-    for (number, (key, accesses)) in keys.iter().enumerate() {
+    for (key, accesses) in &keys {
         let versions = if key.starts_with(ROOMS) {
             Versions::Dense
         } else {
             Versions::Sparse
         };
         let found = versioned::check(accesses, versions);
-        let is_bad = !found.is_empty();
         by_version.extend(found.into_iter().map(|what| format!("{key}: {what}")));
-        if accesses.len() > SEARCHED_MAX || (!number.is_multiple_of(step) && !is_bad) {
-            continue;
-        }
-        tried += 1;
-        tried_operations += accesses.len();
-        match wgl::check(accesses, STEPS_MAX) {
-            Validity::Linearizable => {}
-            Validity::Violated(what) => by_search.violated(format!("{key}: {what}")),
-            Validity::Undecided => by_search
-                .undecided
-                .push(format!("{key}: the search reached its step limit")),
-        }
     }
-    by_search.summary = format!("{tried_operations} operations on {tried} keys");
-    [by_version, by_search]
+    by_version
 }
 
 #[cfg(test)]
@@ -111,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn both_linearizability_checkers_detect_a_stale_read() {
+    fn version_check_detects_a_stale_read() {
         let sound = [
             ("0", "write", "a", Kind::Invoke, None),
             ("0", "write", "a", Kind::Ok, Some(1)),
@@ -120,12 +96,10 @@ mod tests {
             ("1", "read", "", Kind::Invoke, None),
             ("1", "read", "b", Kind::Ok, Some(2)),
         ];
-        assert!(check(&history(&sound), 10).iter().all(|one| one.count == 0));
+        assert_eq!(check(&history(&sound)).count, 0);
         let mut stale = sound;
         stale[5] = ("1", "read", "a", Kind::Ok, Some(1));
-        for result in check(&history(&stale), 10) {
-            assert!(result.count > 0, "{}", result.checker);
-        }
+        assert!(check(&history(&stale)).count > 0);
     }
 
     #[test]
@@ -136,9 +110,7 @@ mod tests {
             ("1", "read", "", Kind::Invoke, None),
             ("1", "read", ABSENT, Kind::Ok, Some(0)),
         ];
-        for result in check(&history(&gone), 10) {
-            assert!(result.count > 0, "{}", result.checker);
-        }
+        assert!(check(&history(&gone)).count > 0);
     }
 
     #[test]
@@ -151,11 +123,9 @@ mod tests {
             ("2", "read", "", Kind::Invoke, None),
             ("2", "read", "b", Kind::Ok, Some(2)),
         ];
-        assert!(check(&history(&lines), 10).iter().all(|one| one.count == 0));
+        assert_eq!(check(&history(&lines)).count, 0);
         let mut failed = lines;
         failed[3] = ("1", "write", "b", Kind::Fail, None);
-        for result in check(&history(&failed), 10) {
-            assert!(result.count > 0, "{}", result.checker);
-        }
+        assert!(check(&history(&failed)).count > 0);
     }
 }

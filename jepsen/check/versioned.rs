@@ -10,7 +10,7 @@
 //! - If only writes create versions, each gap needs a write of unknown outcome. Otherwise a write
 //!   was lost or applied twice.
 //!
-//! Consistently wrong versions pass this checker. [`super::wgl`] ignores versions.
+//! Consistently wrong versions pass this checker. [`crate::porcupine`] ignores versions.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -54,7 +54,6 @@ impl PlantedBug {
         match self {
             Self::NoFsync => &[
                 "registers by version",
-                "registers by search",
                 "Porcupine",
                 "convergence",
                 "membership",

@@ -33,9 +33,6 @@ const BASELINE: Duration = Duration::from_secs(3);
 const BASELINE_RATE_MIN: f64 = 10.0;
 /// Fault-free delay before each group of faults in the schedule.
 const PART_INTERVAL: Duration = Duration::from_millis(250);
-/// Number of registers that get a full linearizability search, in addition to the version-based
-/// check.
-const SEARCHED: usize = 40;
 /// The node logs are saved if a media gap is longer than this.
 const SILENCE_MS: f64 = 10_000.0;
 
@@ -388,7 +385,7 @@ impl Executor {
         rate: f64,
     ) -> Vec<CheckResult> {
         let mut results = Vec::new();
-        results.extend(registers::check(operations, SEARCHED));
+        results.push(registers::check(operations));
         results.push(convergence::check(&self.samples));
         self.check_availability(operations);
         self.liveness.summary = format!("{} faults", self.faults.len());
