@@ -9,8 +9,6 @@ VENV := tests/interop/.venv
 PYTEST := $(VENV)/bin/python -m pytest -ra -p no:cacheprovider
 PAGE := src/console/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-# The newest LiveKit server that `go install` accepts. Later releases have `replace` directives.
-LIVEKIT := v1.13.5
 KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture --spread
 
 # `make test` leaves out the packages of the system harnesses. They enable no dependency feature of their own,
@@ -60,20 +58,19 @@ sim: need-rust ## simulate clusters (SEEDS=2000 FROM=0, or HOURS=300)
 	cargo run --release --package sim --bin sim -- --from $(or $(FROM),0) --seeds $(or $(SEEDS),2000) \
 		$(if $(HOURS),--hours $(HOURS)) $(if $(PLAN),--plan $(PLAN)) $(SIM_ARGS)
 
-bench: need-root+rust+go setup page ## benchmark against etcd and LiveKit (QUICK=1, AGAINST=binary, OLD=commit); needs root
+bench: need-root+rust+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup page ## benchmark against etcd and LiveKit (QUICK=1, AGAINST=binary); needs root
 	tests/setup.sh bench
-	GOBIN=$(abspath $(TARGET))/livekit go install github.com/livekit/livekit-server/cmd/server@$(LIVEKIT)
 	cargo build --release --workspace --bin flotilla --bin bench-commits --bin bench-forward --bin flotilla-load --bin chaos
 	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3) \
 		$(if $(AGAINST),$(addprefix --against ,$(wildcard $(dir $(AGAINST))bench-commits)))
-	$(TARGET)/release/bench-forward --livekit $(TARGET)/livekit/server $(if $(AGAINST),--against $(AGAINST)) \
+	$(TARGET)/release/bench-forward --livekit $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) $(if $(AGAINST),--against $(AGAINST)) \
 		$(if $(QUICK),--room-rounds 1 --turns 6 --scenes video:250 --scenes audio:500 --livekit-video-only) $(BENCH_ARGS)
 	$(TARGET)/release/chaos region-latency $(if $(QUICK),--seconds 5)
-	$(if $(QUICK),,tests/bench/builds.sh)
-	$(if $(OLD),tests/bench/builds.sh $(OLD))
 
+# Two builds keep the test features that `flotilla-load` enables out of the server.
 package: need-rust page ## build a release archive and a Debian package
 	cargo build --release --package flotilla-cli --bin flotilla
+	cargo build --release --package bench-forward --bin flotilla-load
 	tests/package.sh $(TARGET)
 
 help-all: ## list all targets

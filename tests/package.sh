@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Archives the release build of `flotilla` from the given target folder, and checks that the binary starts.
+# Archives the release builds of `flotilla` and `flotilla-load` from the given target folder, and checks that they start.
 # Also builds the Debian package, if `dpkg-deb` is installed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -10,10 +10,12 @@ name=flotilla-$version-$(uname -s | tr '[:upper:]' '[:lower:]')-$(uname -m)
 folder=$target/package/$name
 rm -rf "$folder"
 mkdir -p "$folder"
-strip --strip-all -o "$folder/flotilla" "$target/release/flotilla"
+for program in flotilla flotilla-load; do
+  strip --strip-all -o "$folder/$program" "$target/release/$program"
+  "$folder/$program" --version >/dev/null
+done
 cp LICENSE README.md "$folder"
 tar --create --xz --owner=0 --group=0 --file "$target/package/$name.tar.xz" --directory "$target/package" "$name"
 
-"$folder/flotilla" --version >/dev/null
-du --apparent-size --human-readable "$target/package/$name.tar.xz" "$folder/flotilla"
-if command -v dpkg-deb >/dev/null; then deploy/debian/build.sh "$folder/flotilla" "$target/package"; fi
+du --apparent-size --human-readable "$target/package/$name.tar.xz" "$folder"/flotilla*
+if command -v dpkg-deb >/dev/null; then deploy/debian/build.sh "$folder/flotilla" "$target/package" "$folder/flotilla-load"; fi

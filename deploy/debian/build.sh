@@ -1,17 +1,19 @@
 #!/usr/bin/env bash
 # Builds a Debian package from a `flotilla` binary for this machine, and prints the package's path.
 #
-#   deploy/debian/build.sh BINARY FOLDER
+#   deploy/debian/build.sh BINARY FOLDER [LOAD_GENERATOR]
 set -euo pipefail
 umask 022
 binary=$(realpath "${1:?name the binary}")
 folder=$(realpath "${2:?name the output folder}")
+generator=${3:+$(realpath "$3")}
 cd "$(dirname "$0")"
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 chmod 755 "$root"
 
 install -D "$binary" "$root/usr/bin/flotilla"
+if [[ $generator ]]; then install "$generator" "$root/usr/bin/flotilla-load"; fi
 install -D -m 644 -t "$root/etc/flotilla" flotilla.yaml
 install -D -m 644 -t "$root/lib/systemd/system" flotilla.service
 install -D -m 644 ../../LICENSE "$root/usr/share/doc/flotilla/copyright"
@@ -26,7 +28,7 @@ done
 
 version=$("$binary" --version | awk '{ print $2 }')
 architecture=$(dpkg --print-architecture)
-glibc=$(objdump --private-headers "$binary" | sed -n 's/.*GLIBC_\([0-9.]*\)$/\1/p' | sort --version-sort | tail -1)
+glibc=$(objdump --private-headers "$root"/usr/bin/* | sed -n 's/.*GLIBC_\([0-9.]*\)$/\1/p' | sort --version-sort | tail -1)
 echo /etc/flotilla/flotilla.yaml >"$root/DEBIAN/conffiles"
 cat >"$root/DEBIAN/control" <<CONTROL
 Package: flotilla
