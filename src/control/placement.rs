@@ -12,6 +12,7 @@ use flotilla_model::id::{Identity, NodeId, RoomName};
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 use flotilla_model::routing::weight;
+use thiserror::Error;
 
 /// Number of nodes that a client is offered to before the region counts as full.
 const CANDIDATES_MAX: usize = 8;
@@ -25,6 +26,71 @@ pub struct Arrival<'a> {
     pub room: &'a RoomName,
     /// The client's identity if it resumes, or `None` if it joins.
     pub resumes: Option<&'a Identity>,
+}
+
+/// What a client asks of a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Demand {
+    /// A new session.
+    Join,
+    /// A full reconnect or a room move, with a token that a node has refreshed.
+    Rejoin,
+    /// A resume, or the replacement of the client's own session on this node.
+    Continue,
+}
+
+/// A node's load and limits, as far as they concern one room. A limit of 0 is off.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Occupancy {
+    /// The node's sessions.
+    pub sessions: usize,
+    /// `limit.num_participants`.
+    pub sessions_max: usize,
+    /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
+    pub is_overloaded: bool,
+    /// Whether the room has viewers. They get the least loaded shard, and not the room's.
+    pub has_audience: bool,
+    /// The load of the room's shard.
+    pub room_shard_percent: u32,
+    /// The load of the least loaded shard.
+    pub least_shard_percent: u32,
+    /// `limit.shard_load_percent`.
+    pub shard_percent_max: u32,
+}
+
+/// Why a node accepts no further participant. The client gets the text.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum Full {
+    /// See [`Occupancy::sessions_max`].
+    #[error("this node is full")]
+    Sessions,
+    /// See [`Occupancy::is_overloaded`]. The text is LiveKit's.
+    #[error("node has exceeded its configured limit")]
+    Overloaded,
+    /// See [`Occupancy::shard_percent_max`].
+    #[error("this node is full: its media thread is above `limit.shard_load_percent`")]
+    Shard,
+}
+
+/// Returns why a node with this occupancy refuses a client.
+#[must_use]
+pub fn fullness(node: Occupancy, demand: Demand) -> Option<Full> {
+    let load = if node.has_audience {
+        node.least_shard_percent
+    } else {
+        node.room_shard_percent
+    };
+    match demand {
+        // Native clients try to resume only once, and a replaced session adds no load.
+        Demand::Continue => None,
+        _ if (1..=node.sessions).contains(&node.sessions_max) => Some(Full::Sessions),
+        // Some SDKs need a full reconnect for a takeover, so the load limits must not refuse it.
+        Demand::Rejoin => None,
+        Demand::Join if node.is_overloaded => Some(Full::Overloaded),
+        Demand::Join => (1..=load)
+            .contains(&node.shard_percent_max)
+            .then_some(Full::Shard),
+    }
 }
 
 /// Whether `room`, with `joining` more participants, is small enough for one node of this region.
@@ -124,6 +190,56 @@ mod tests {
             };
             candidates(state, arrival, up_to, |_| true)[0].0
         })
+    }
+
+    #[test]
+    fn each_limit_refuses_joins_and_none_refuses_a_resume() {
+        let below = Occupancy {
+            sessions: 9,
+            sessions_max: 10,
+            room_shard_percent: 89,
+            shard_percent_max: 90,
+            ..Occupancy::default()
+        };
+        let with = |change: fn(&mut Occupancy)| {
+            let mut node = below;
+            change(&mut node);
+            node
+        };
+        let busy = with(|node| node.room_shard_percent = 90);
+        let audience = Occupancy {
+            has_audience: true,
+            ..busy
+        };
+        for (node, join, rejoin) in [
+            (below, None, None),
+            (with(|node| node.sessions_max = 0), None, None),
+            (with(|node| node.shard_percent_max = 0), None, None),
+            (
+                with(|node| node.sessions = 10),
+                Some(Full::Sessions),
+                Some(Full::Sessions),
+            ),
+            (
+                with(|node| node.is_overloaded = true),
+                Some(Full::Overloaded),
+                None,
+            ),
+            (busy, Some(Full::Shard), None),
+            (audience, None, None),
+            (
+                Occupancy {
+                    least_shard_percent: 90,
+                    ..audience
+                },
+                Some(Full::Shard),
+                None,
+            ),
+        ] {
+            let answers =
+                [Demand::Join, Demand::Rejoin, Demand::Continue].map(|one| fullness(node, one));
+            assert_eq!(answers, [join, rejoin, None], "{node:?}");
+        }
     }
 
     #[test]

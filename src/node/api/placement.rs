@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use flotilla_control::placement::{Arrival, candidates};
+use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, candidates, fullness};
 use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
 use tracing::{debug, info};
@@ -20,6 +20,7 @@ use tracing::{debug, info};
 use super::forward::Forwarded;
 use super::{Shared, rtc, text};
 use crate::clock::wait_until;
+use crate::session::Sessions;
 
 /// The status with which a node tells the forwarding node to try the next one (RFC 9110 §15.5.20).
 const DECLINED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
@@ -51,39 +52,34 @@ pub(super) async fn place(
 
 impl Shared {
     /// Returns why this node accepts no further participant like `connect`.
-    pub(super) fn fullness(&self, connect: &Connect) -> Option<&'static str> {
-        let limit = self.config.participants_max as usize;
-        if connect.parameters.reconnect.is_some() {
-            // Accept a resume even on a full node, because native clients try to resume only once.
-            return None;
-        }
-        let (room, shards) = (rtc::room_of(connect), &self.sessions.shards);
+    pub(super) fn fullness(&self, connect: &Connect) -> Option<Full> {
+        let Sessions { hub, shards, .. } = &*self.sessions;
+        let room = rtc::room_of(connect);
         let identity = Identity::from(connect.claims.identity());
-        // A client that replaces its own session adds no load.
-        if self.sessions.hub.find(&room, &identity, None).is_some() {
-            return None;
-        }
-        if limit > 0 && self.sessions.hub.session_count() >= limit {
-            return Some("this node is full");
-        }
-        // A token that a node refreshed marks a full reconnect or a room move. Some SDKs need a full
-        // reconnect for a takeover, so the load limits must not refuse it.
-        if connect.claims.rejoins.is_some() {
-            return None;
-        }
-        if self.overloaded.load(Ordering::Relaxed) {
-            return Some("node has exceeded its configured limit");
-        }
+        let demand = if connect.parameters.reconnect.is_some()
+            || hub.find(&room, &identity, None).is_some()
+        {
+            Demand::Continue
+        } else if connect.claims.rejoins.is_some() {
+            Demand::Rejoin
+        } else {
+            Demand::Join
+        };
         let state = self.group.state();
-        let has_audience =
-            (state.rooms.get(&room)).is_some_and(|one| !one.audience_nodes().is_empty());
-        // Viewers get the least loaded shard, and other participants that of their room.
         let loads = shards.handles().iter().map(|shard| shard.load_percent());
-        let least = loads.min().filter(|_| has_audience);
-        let load = least.unwrap_or_else(|| shards.of_room(&room).load_percent());
-        (1..=load)
-            .contains(&self.config.limit.shard_load_percent)
-            .then_some("this node is full: its media thread has no time left")
+        let occupancy = Occupancy {
+            sessions: hub.session_count(),
+            sessions_max: self.config.participants_max as usize,
+            is_overloaded: self.overloaded.load(Ordering::Relaxed),
+            has_audience: state
+                .rooms
+                .get(&room)
+                .is_some_and(|one| !one.audience_nodes().is_empty()),
+            room_shard_percent: shards.of_room(&room).load_percent(),
+            least_shard_percent: loads.min().unwrap_or(0),
+            shard_percent_max: self.config.limit.shard_load_percent,
+        };
+        fullness(occupancy, demand)
     }
 
     /// Offers a client to the nodes that should serve it. Returns `None` if this node must respond.
@@ -99,8 +95,11 @@ impl Shared {
             let can_serve = self.is_open()
                 && shards.lease().holds(Instant::now())
                 && !shards.relay_health().is_isolated();
-            let reason = fullness.or((!can_serve).then_some("this node is out of service"));
-            return reason.map(|reason| text(DECLINED.as_u16(), reason));
+            return match fullness {
+                Some(full) => Some(text(DECLINED.as_u16(), full.to_string())),
+                None if can_serve => None,
+                None => Some(text(DECLINED.as_u16(), "this node is out of service")),
+            };
         }
         if connect.parameters.reconnect.is_some() {
             self.await_return().await;

@@ -167,7 +167,7 @@ pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpEr
         ));
     }
     match shared.fullness(&connect) {
-        Some(reason) => Err(HttpError::unavailable(reason)),
+        Some(full) => Err(HttpError::unavailable(full.to_string())),
         None => Ok(connect),
     }
 }
