@@ -16,7 +16,6 @@ use flotilla_signal::whip;
 use futures_util::FutureExt as _;
 use rand::RngCore as _;
 use tokio::sync::oneshot;
-use tracing::Instrument as _;
 
 use crate::audience::Audience;
 use crate::budget::{self, WriteBudget, WriteRates};

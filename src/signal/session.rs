@@ -39,6 +39,7 @@ mod data_tracks;
 mod departures;
 mod fallback;
 mod join;
+mod kind;
 mod leave;
 mod live;
 mod negotiate;
@@ -69,6 +70,7 @@ use takeover::rejoin;
 
 pub use departures::{Departure, Departures};
 pub use fallback::SignalActivity;
+pub use kind::SessionKind;
 pub use leave::RESUME_SETTLE;
 pub use resume::{refusal as resume_refusal, removal as resume_removal};
 pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
@@ -524,6 +526,12 @@ impl Session {
         &self.core.room
     }
 
+    /// Returns the session's kind. A joining client may yet become a viewer.
+    #[must_use]
+    pub const fn kind(&self) -> SessionKind {
+        self.core.kind
+    }
+
     /// Returns the counters of discarded inputs.
     #[must_use]
     pub fn discards(&self) -> Discards {
@@ -534,7 +542,7 @@ impl Session {
     #[must_use]
     pub fn is_resumable_by(&self, claims: &Claims, reconnect: &Reconnect) -> bool {
         matches!(self.phase, Phase::Live(_) | Phase::Adopting(_))
-            && !self.core.quirks.has_no_signalling
+            && self.core.kind.has_signalling()
             && !matches!(&self.phase, Phase::Live(live) if rejoin::is_replaced(claims, &live.me))
             && claims.identity() == self.core.identity.as_str()
             && claims.joinable_room(Some(self.core.room.as_str())).is_ok()

@@ -60,10 +60,6 @@ impl Link {
         })
     }
 
-    pub(super) const fn is_http(&self) -> bool {
-        matches!(self, Self::Http(_))
-    }
-
     pub(super) const fn deadline(&self) -> Option<Instant> {
         match self {
             Self::Upgrading { deadline, .. } => Some(*deadline),

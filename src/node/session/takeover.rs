@@ -309,7 +309,7 @@ impl Task {
     /// If the participant has a new home, closes the local peer connections and forwards the
     /// client's packets to that home.
     pub(super) async fn start_proxy(&mut self, receiver: &mut InboxReceiver) {
-        if self.link.is_http() {
+        if !self.session.kind().has_signalling() {
             // An encoder that has followed its standby must get no `close_notify` from this node.
             if self.session.takes_standby_candidate()
                 && self

@@ -33,9 +33,8 @@ use tokio::sync::oneshot;
 use tracing::{Instrument as _, debug, error, info, trace, warn};
 
 use super::Sessions;
-use super::commit::{Commit, Role};
 use super::link::Link;
-use crate::budget::{self, WriteBudget};
+use crate::budget::WriteBudget;
 use crate::clock::sleep_until;
 use crate::inbox::connection::Connection;
 use crate::inbox::{Inbox, InboxReceiver, Message};
@@ -44,6 +43,8 @@ use crate::proposal::new_request;
 use crate::receipt::{Pending, Receipt};
 use crate::shard::{Assignment, ShardCommand, ShardHandle};
 use crate::takeover::checkpoint::CheckpointSender;
+
+mod proposals;
 
 /// How long a client that was told to resume may take to close its connection.
 const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -228,7 +229,7 @@ impl Task {
                 (Some(a), Some(b)) => Some(a.min(b)),
                 (a, b) => a.or(b),
             };
-            let was_viewer = self.session.is_viewer();
+            let kind_before = self.session.kind();
             tokio::select! {
                 message = receiver.receive() => match message {
                     Some(message) => self.handle_message(message).await,
@@ -266,12 +267,12 @@ impl Task {
             }
             (self.receipt, self.share) = (None, None);
             self.count_discards();
-            if self.link.is_http() {
+            if !self.session.kind().checkpoints_session() {
                 continue;
             }
-            if was_viewer && !self.session.is_viewer() {
+            if !kind_before.checkpoints_session() {
                 self.begin_checkpoints().await;
-            } else if self.session.take_snapshot_changed() && !self.session.is_viewer() {
+            } else if self.session.take_snapshot_changed() {
                 self.checkpoint_session();
             }
         }
@@ -413,11 +414,11 @@ impl Task {
                 self.session.handle(now, Input::Snapshot { room });
             }
             // Rebalancing and an expired lease also ask clients to move. WHIP and WHEP clients cannot.
-            Message::Drain if self.link.is_http() && !self.is_draining() => {}
+            Message::Drain if !self.session.kind().has_signalling() && !self.is_draining() => {}
             Message::Drain => self.session.handle(now, Input::Drain),
             Message::LeaseExpired => self.session.handle(now, Input::LeaseExpired),
             Message::LeaseRenewed => self.session.handle(now, Input::LeaseRenewed),
-            Message::Stopping if !self.session.is_whip_publisher() => {}
+            Message::Stopping if !self.session.outlasts_drain() => {}
             Message::Stopping | Message::Shutdown => self.session.handle(now, Input::Shutdown),
         }
     }
@@ -510,7 +511,7 @@ impl Task {
                 Output::Media(command) => self.send_media_command(command).await,
                 Output::Data(data) => {
                     let mut pending = Pending::default();
-                    if !self.session.is_viewer() {
+                    if self.session.kind().replays_data() {
                         (pending.receipt, pending.share) =
                             (self.receipt.clone(), self.share.clone());
                     }
@@ -518,11 +519,11 @@ impl Task {
                 }
                 Output::Http { id, result } => {
                     if matches!(result, Ok(whip::Response::Created { .. })) {
-                        info!(is_viewer = self.session.is_viewer(), "participant joined");
+                        info!(kind = ?self.session.kind(), "participant joined");
                     }
                     self.link.respond(id, result);
                 }
-                Output::Refuse(refusal) if self.link.is_http() => {
+                Output::Refuse(refusal) if !self.session.kind().has_signalling() => {
                     self.link.respond(0, Err(refusal))
                 }
                 Output::Refuse(refusal) => _ = self.link.admit(Err(refusal)),
@@ -548,7 +549,7 @@ impl Task {
         // The first signalling response means that the join has committed.
         match self.link.admit(Ok(())) {
             Some(true) => {
-                info!(is_viewer = self.session.is_viewer(), "participant joined");
+                info!(kind = ?self.session.kind(), "participant joined");
                 self.link = Link::upgrading(Instant::now());
             }
             Some(false) => self.inbox.deliver(Message::SignalClosed { connection: 0 }),
@@ -568,76 +569,6 @@ impl Task {
                 early.push(response);
             }
             _ => {}
-        }
-    }
-
-    fn propose(&mut self, request: RequestId, command: Command) {
-        assert!(
-            self.proposal.is_none() && self.delayed.is_none(),
-            "a session proposes one change at a time"
-        );
-        let bytes = budget::size(&command);
-        let now = Instant::now();
-        let wait = match bytes {
-            0 => Duration::ZERO,
-            _ => self.budget.take(now, bytes),
-        };
-        if wait.is_zero() {
-            self.propose_now(request, command);
-        } else {
-            let limited = &self.node.metrics.writes_limited;
-            limited.with_label_values(&["session"]).inc();
-            self.delayed = Some(Delayed {
-                until: now + wait,
-                request,
-                command,
-            });
-        }
-    }
-
-    fn propose_delayed(&mut self) {
-        if let Some(delayed) = self.delayed.take() {
-            self.propose_now(delayed.request, delayed.command);
-        }
-    }
-
-    fn propose_now(&mut self, request: RequestId, command: Command) {
-        let commit = self.commit(request, &command);
-        self.proposal = Some(Box::pin(
-            async move { (request, commit.run(command).await) },
-        ));
-    }
-
-    fn commit(&mut self, request: RequestId, command: &Command) -> Commit {
-        let role = match command {
-            Command::Join(join) if join.audience_after.is_some() => {
-                self.shard.release();
-                let shard = self.node.shards.assign_viewer(&join.room);
-                Role::MayBeViewer(self.viewer_shard.insert(shard).handle.index as u16)
-            }
-            _ if self.session.is_viewer() => Role::Viewer,
-            _ => Role::Logged,
-        };
-        Commit {
-            node: self.node.clone(),
-            origin: self.session.origin(),
-            request,
-            is_unsettled: self.is_unsettled,
-            role,
-        }
-    }
-
-    fn handle_committed(&mut self, request: RequestId, result: Result<Reply, CommitError>) {
-        self.is_unsettled = matches!(result, Err(CommitError::Unavailable(_)));
-        if matches!(self.link, Link::Admitting(_)) {
-            self.pass_roster();
-        }
-        self.session
-            .handle(Instant::now(), Input::Committed { request, result });
-        match self.viewer_shard.take() {
-            Some(shard) if self.session.is_viewer() => self.shard = shard,
-            Some(_) => self.shard = self.node.shards.assign(self.session.room(), None),
-            None => {}
         }
     }
 

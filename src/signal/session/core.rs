@@ -13,12 +13,12 @@ use proto::request_response::{Reason, Request};
 use proto::signal_response::Message;
 
 use super::proposals::{Proposal, Proposals, Purpose};
-use super::{Close, CommitError, Discards, Output};
+use super::{Close, CommitError, Discards, Output, SessionKind};
 use crate::config::{EnabledCodec, SessionConfig};
 use crate::id_source::IdSource;
 use crate::media::{self, Quirks};
 use crate::quirks::{has_rust_core, quirks};
-use crate::roster::{Infos, View};
+use crate::roster::Infos;
 use crate::token::Claims;
 
 #[derive(Debug)]
@@ -58,8 +58,7 @@ pub(super) struct Core {
     pub(super) departures: Option<Vec<super::Departure>>,
     /// The room's encoded participants, for the next full participant list.
     pub(super) infos: Infos,
-    /// Whether the participant is a viewer, and so not in the Raft log.
-    pub(super) is_viewer: bool,
+    pub(super) kind: SessionKind,
     /// The room's number of viewers on all nodes.
     pub(super) viewers: u32,
     pub(super) discards: Discards,
@@ -112,7 +111,7 @@ impl Core {
             replays_pending: false,
             departures: None,
             infos: Infos::default(),
-            is_viewer: false,
+            kind: SessionKind::Sdk,
             viewers: 0,
             discards: Discards::default(),
             outputs: VecDeque::new(),
@@ -163,7 +162,7 @@ impl Core {
     }
 
     fn can_reply(&self) -> bool {
-        self.connected && !self.quirks.has_no_signalling
+        self.connected && self.kind.has_signalling()
     }
 
     pub(super) fn reply(&mut self, message: Message) {
@@ -177,14 +176,6 @@ impl Core {
     pub(super) fn reply_encoded(&mut self, response: Bytes) {
         if self.can_reply() {
             self.output(Output::Encoded(response));
-        }
-    }
-
-    pub(super) const fn view(&self) -> View {
-        if self.is_viewer {
-            View::Stage
-        } else {
-            View::Room
         }
     }
 

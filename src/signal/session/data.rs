@@ -179,7 +179,7 @@ impl Live {
             _ => own,
         };
         // A message without a number is never cached or replayed.
-        let is_unnumbered = hidden || core.is_viewer || channel != Channel::Reliable;
+        let is_unnumbered = hidden || !core.kind.replays_data() || channel != Channel::Reliable;
         let sequence = if is_unnumbered || routing.sequence == 0 {
             0
         } else {
@@ -237,7 +237,10 @@ impl Live {
 
     /// Filters a data message from the room and delivers it to the client in order.
     pub(super) fn handle_room_data(&mut self, core: &mut Core, message: &Arc<DataOut>) {
-        if message.from == core.sid || !message.is_for(&core.identity) || self.resource.is_some() {
+        if message.from == core.sid
+            || !message.is_for(&core.identity)
+            || !core.kind.has_signalling()
+        {
             return;
         }
         if message.content == content::METRICS && !self.me.permission.can_subscribe_metrics {

@@ -25,6 +25,7 @@ use super::proposals::Purpose;
 use crate::convert::data_track_info;
 use crate::data::{DataOut, TRACK_HANDLE};
 use crate::media::Channel;
+use crate::roster::View;
 
 /// Maximum length of a data track's name, as in LiveKit.
 const NAME_BYTES_MAX: usize = 256;
@@ -242,7 +243,7 @@ impl Live {
             };
             let unknown = self
                 .data_tracks_of_others()
-                .filter(|(publisher, _)| !core.is_viewer || is_on_stage(*publisher))
+                .filter(|(publisher, _)| core.kind.view() == View::Room || is_on_stage(*publisher))
                 .filter(|(_, sid)| !subscriptions.contains_key(sid));
             let mut new: BTreeMap<_, _> = unknown
                 .map(|(publisher, sid)| (sid.clone(), (publisher.clone(), true)))

@@ -117,7 +117,7 @@ impl Live {
     pub(super) fn missed_departures(&mut self, core: &mut Core, list: &List) -> Vec<Bytes> {
         let recorded = core.departures.take();
         let changed = changes(list, &self.room.participants).filter_map(|(_, old, _)| old);
-        let changed = changed.filter(|one| core.view().shows(one));
+        let changed = changed.filter(|one| core.kind.view().shows(one));
         let listed = changed.map(|one| Departure::of(one, LeaveReason::Unknown, self.me.joined_at));
         let listed = listed.map(|departure| Departure {
             version: departure.version.saturating_add(1),
@@ -128,7 +128,7 @@ impl Live {
             |departure: &Departure| match self.room.participants.get(&departure.identity) {
                 _ if departure.at < self.me.joined_at => false,
                 _ if self.introduced.has(&departure.identity) => false,
-                _ if core.is_viewer
+                _ if core.kind.view() == View::Stage
                     && (!departure.was_shown_to_viewers || departure.identity == core.identity) =>
                 {
                     false

@@ -16,6 +16,7 @@ use flotilla_model::room::Room;
 use livekit_protocol as proto;
 
 use super::core::{Core, Flow};
+use super::kind::SessionKind;
 use super::live::Live;
 use super::proposals::Purpose;
 use super::{CommitError, Input, Output, data_tracks};
@@ -66,6 +67,7 @@ impl Pending {
         );
         let claims = &core.claims;
         let mut join = join_of(claims, &parameters, core.sid.clone(), core.config.node);
+        core.kind = SessionKind::of(&join.client, &join.permission);
         let audience_after = Some(core.config.audience_after).filter(|after| *after > 0);
         join.audience_after = audience_after.filter(|_| join.may_be_viewer());
         // `of_token` should not fail here, because the WebSocket upgrade already refused tokens
@@ -154,7 +156,9 @@ impl Pending {
         if !core.connected {
             return Err(Flow::Leave(LeaveReason::SignalClose));
         }
-        core.is_viewer = room.participants.with_sid(&me.sid).is_none();
+        if room.participants.with_sid(&me.sid).is_none() {
+            core.kind = core.kind.in_audience();
+        }
         let (room, me) = self.newest_of(room, me);
         let parameters = std::mem::take(&mut self.parameters);
         let mut live = Live::new(core, now, room, me);
@@ -318,7 +322,7 @@ impl Live {
             quirks: core.quirks,
             restore: None,
         });
-        if self.resource.is_none() {
+        if core.kind.has_signalling() {
             self.fallback.handle_join(core);
         }
         for request in parameters.add_tracks {

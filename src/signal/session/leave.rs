@@ -12,6 +12,7 @@ use proto::leave_request::Action;
 use proto::signal_response::Message;
 
 use super::core::{Core, Flow};
+use super::kind::DrainAction;
 use super::live::Live;
 use super::proposals::Purpose;
 use super::{Input, Output, Phase, Session};
@@ -144,21 +145,21 @@ pub(super) fn force_reconnect(core: &mut Core, reason: LeaveReason) -> Flow {
 }
 
 impl Session {
-    /// Asks the client to resume, so that it moves to another node. A WHEP player cannot, so it must
-    /// connect again. A WHIP publisher stays until the node stops, because few encoders reconnect.
     pub(super) fn handle_drain(&mut self, now: Instant) -> Flow {
-        match &mut self.phase {
-            Phase::Live(live) if live.is_player() => return Flow::Leave(LeaveReason::Migration),
-            Phase::Live(live) if live.resource.is_none() => live.drain(&mut self.core, now),
-            _ => {}
+        if let Phase::Live(live) = &mut self.phase {
+            match self.core.kind.drain_action() {
+                DrainAction::Resume => live.drain(&mut self.core, now),
+                DrainAction::Leave => return Flow::Leave(LeaveReason::Migration),
+                DrainAction::Stay => {}
+            }
         }
         Flow::Stay
     }
 
-    /// Whether the client publishes over WHIP. It cannot be asked to move.
+    /// Whether a drain would leave this session running, so that a stopping node must end it.
     #[must_use]
-    pub fn is_whip_publisher(&self) -> bool {
-        matches!(&self.phase, Phase::Live(live) if live.resource.is_some() && !live.is_player())
+    pub fn outlasts_drain(&self) -> bool {
+        matches!(self.phase, Phase::Live(_)) && self.core.kind.drain_action() == DrainAction::Stay
     }
 
     pub(super) fn handle_lease_renewed(&mut self) -> Flow {

@@ -111,8 +111,7 @@ impl Live {
             data_tracks: DataTracks::of(&me),
             blob_reads: blobs::BlobReads::default(),
             activating: false,
-            activate_by: core
-                .is_viewer
+            activate_by: (!core.kind.is_logged())
                 .then(|| now + Duration::from_millis(ACTIVATION_MS)),
             introduced: Introduced::default(),
             refresh_at: now + core.config.refresh_interval,
@@ -342,7 +341,7 @@ impl Live {
     /// room's sid changes when rooms of two regions merge.
     /// A viewer's node ends the session when the room closes.
     fn is_own(&self, core: &Core, room: &Room) -> bool {
-        core.is_viewer || room.sid == self.room.sid || self.record_in(room).is_some()
+        !core.kind.is_logged() || room.sid == self.room.sid || self.record_in(room).is_some()
     }
 
     /// Returns whether a newer client has joined `room` with this session's participant sid.
@@ -366,12 +365,12 @@ impl Live {
                 if me.home == core.config.node {
                     self.epoch = me.epoch;
                 }
-                if core.is_viewer {
+                if !core.kind.is_logged() {
                     self.handle_promotion(core);
                 }
                 true
             }
-            _ => core.is_viewer,
+            _ => !core.kind.is_logged(),
         }
     }
 
@@ -418,7 +417,7 @@ impl Live {
             | RoomEvent::RoutesChanged
             | RoomEvent::AudienceNodesChanged => {}
             RoomEvent::SubscriptionPermissionSet(publisher) => {
-                if core.is_viewer {
+                if !core.kind.is_logged() {
                     self.handle_permission_set(core, publisher);
                 }
             }

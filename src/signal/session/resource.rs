@@ -15,8 +15,7 @@ use super::Output;
 use super::core::{Core, Flow};
 use super::live::Live;
 use super::negotiate::REJOIN_GRACE;
-use crate::connect::HttpClient;
-use crate::connect::HttpError;
+use crate::connect::{HttpClient, HttpError};
 use crate::media::Event;
 use crate::whip::{Patch, Response, UFRAG, offer_description, value};
 
@@ -151,9 +150,10 @@ impl Live {
                 let etag = format!("\"{}\"", resource.own_ufrag);
                 let result = Ok(match id {
                     0 => Response::Created {
-                        resource: match core.is_viewer {
-                            true => format!("{}-{}", core.sid, core.config.node.0),
-                            false => core.sid.to_string(),
+                        resource: if core.kind.is_logged() {
+                            core.sid.to_string()
+                        } else {
+                            format!("{}-{}", core.sid, core.config.node.0)
                         },
                         answer: sdp.clone(),
                         etag,
@@ -198,18 +198,12 @@ impl Live {
         Some(Flow::Stay)
     }
 
-    /// Whether this is a WHEP client: it has no signalling, and publishes nothing.
-    pub(super) fn is_player(&self) -> bool {
-        self.resource.is_some() && !self.me.permission.can_publish
-    }
-
     /// Gives a player the next track in place of one that has ended. The session ends if the player loses
     /// its permission, if the codec changes, or if the stream does not return. It can then connect again.
     pub(super) fn check_playback(&mut self, core: &mut Core) -> Flow {
         const END: Flow = Flow::Leave(LeaveReason::ParticipantRemoved);
-        let is_player = self.is_player();
         let resource = match &mut self.resource {
-            Some(resource) if is_player && !resource.played.is_empty() => resource,
+            Some(resource) if core.kind.follows_stream() && !resource.played.is_empty() => resource,
             _ => return Flow::Stay,
         };
         if !self.me.permission.can_subscribe {

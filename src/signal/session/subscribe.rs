@@ -364,13 +364,13 @@ impl Live {
             name if is_synced && is_msid_token(name) => name,
             _ => track.sid.as_str(),
         };
-        let stream = if self.resource.is_some() {
+        let stream = if core.kind.has_signalling() {
+            format!("{}|{name}", publisher.sid)
+        } else {
             let track = Box::new(track.clone());
             core.media(media::Command::DescribeTrack { track });
             // Players show one stream, which must have the audio and the video.
             core.sid.to_string()
-        } else {
-            format!("{}|{name}", publisher.sid)
         };
         core.media(media::Command::Subscribe {
             track: track.sid.clone(),

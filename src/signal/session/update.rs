@@ -23,7 +23,7 @@ use proto::signal_response::Message;
 
 use super::core::Core;
 use super::live::Live;
-use crate::roster::{Batch, List};
+use crate::roster::{Batch, List, View};
 use crate::{convert, token, wire};
 
 /// Burst size of the rate limiter for updates about one participant. The burst in bytes is this
@@ -93,7 +93,7 @@ impl LastSent {
 
 impl Live {
     pub(super) fn is_visible(&self, core: &Core, participant: &Participant) -> bool {
-        core.view().shows(participant) || participant.sid == self.me.sid
+        core.kind.view().shows(participant) || participant.sid == self.me.sid
     }
 
     /// Returns the record that the client has for an identity.
@@ -118,13 +118,12 @@ impl Live {
         let (infos, all) = (std::mem::take(&mut core.infos), &self.room.participants);
         (self.sent.list, self.sent.version) = (List::clone(all), self.room.version);
         let info = |one: &Arc<Participant>| {
-            let is_other = one.identity != self.me.identity && core.view().shows(one);
+            let is_other = one.identity != self.me.identity && core.kind.view().shows(one);
             is_other.then(|| infos.of(one, &core.config.region))
         };
-        if core.is_viewer {
-            all.stage().chain(all.featured()).filter_map(info).collect()
-        } else {
-            all.values().filter_map(info).collect()
+        match core.kind.view() {
+            View::Stage => all.stage().chain(all.featured()).filter_map(info).collect(),
+            View::Room => all.values().filter_map(info).collect(),
         }
     }
 
@@ -138,14 +137,14 @@ impl Live {
             return;
         }
         let (sent, reports_replaced) = (&mut self.sent, core.protocol < 12);
-        let shared = batch.shared_updates(&sent.list, core.view());
+        let shared = batch.shared_updates(&sent.list, core.kind.view());
         if let Some(updates) = shared.filter(|_| sent.postponed.is_empty() && !reports_replaced) {
             for update in updates {
                 core.reply_encoded(update.clone());
             }
         } else {
             let is_due = |one: &Participant| !sent.is_postponed(&one.sid);
-            let (view, region) = (core.view(), &core.config.region);
+            let (view, region) = (core.kind.view(), &core.config.region);
             let infos = batch.changes_since(&sent.list, view, region, is_due, reports_replaced);
             send_updates(core, &infos);
         }
@@ -162,7 +161,7 @@ impl Live {
     /// Stores a newer state of the room that came without an event, and schedules a room update if
     /// the number of participants changed.
     pub(super) fn refresh(&mut self, core: &mut Core, room: &Arc<Room>) {
-        let is_own = core.is_viewer || room.participants.with_sid(&core.sid).is_some();
+        let is_own = !core.kind.is_logged() || room.participants.with_sid(&core.sid).is_some();
         if is_own && room.version > self.room.version && !self.is_replaced_in(room) {
             self.adopt(core, room);
         }
@@ -281,7 +280,7 @@ impl Live {
         let (sent, rate) = (&mut self.sent, core.config.limits.update_bytes_per_second);
         sent.postponed.remove(&participant.sid);
         // A viewer's own record stays out of the list, which would otherwise need its own copy.
-        if !(core.is_viewer && participant.sid == core.sid) {
+        if core.kind.is_logged() || participant.sid != core.sid {
             let identity = participant.identity.clone();
             sent.list.insert(identity, Arc::clone(participant));
             let limiter = sent.limiters.entry(participant.sid.clone());

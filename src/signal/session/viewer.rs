@@ -84,7 +84,8 @@ impl Session {
         departures: Vec<Departure>,
     ) -> Self {
         let mut core = adopting.core(now);
-        (core.is_viewer, core.viewers) = (true, viewers);
+        core.kind = core.kind.in_audience();
+        core.viewers = viewers;
         let mut live = Live::new(&core, now, room, adopting.participant);
         core.departures = Some(departures);
         live.introduced.is_incomplete = true;
@@ -96,12 +97,6 @@ impl Session {
         };
         session.transition(flow);
         session
-    }
-
-    /// Whether the participant is a viewer, and so not in the Raft log.
-    #[must_use]
-    pub const fn is_viewer(&self) -> bool {
-        self.core.is_viewer
     }
 }
 
@@ -156,13 +151,14 @@ impl Live {
 
     /// Ends the viewer's special treatment, now that the log has its participant.
     pub(super) fn handle_promotion(&mut self, core: &mut Core) {
-        (core.is_viewer, self.activate_by) = (false, None);
+        core.kind = core.kind.promoted();
+        self.activate_by = None;
         self.refresh_token(core, core.now);
         self.send_all_participants(core);
     }
 
     pub(super) fn viewer_claim(&self, core: &Core) -> Option<ViewerClaim> {
-        core.is_viewer.then(|| ViewerClaim {
+        (!core.kind.is_logged()).then(|| ViewerClaim {
             sid: self.me.sid.to_string(),
             node: core.config.node.0,
             joined_at_ms: self.me.joined_at.0,
@@ -190,7 +186,7 @@ impl Live {
     /// Returns the `ParticipantInfo` that accompanies this client's data messages. It is empty if
     /// all recipients know the sender anyway.
     pub(super) fn introduction(&self, core: &Core) -> Bytes {
-        let has_audience = core.is_viewer || !self.room.audience_nodes().is_empty();
+        let has_audience = !core.kind.is_logged() || !self.room.audience_nodes().is_empty();
         if !has_audience || self.me.is_on_stage() || self.me.permission.hidden {
             return Bytes::new();
         }

@@ -31,7 +31,9 @@ use crate::session::live::Live;
 use crate::session::proposals::Purpose;
 use crate::session::publish::Published;
 use crate::session::subscribe::TrackSettings;
-use crate::session::{Claimed, CommitError, Input, Output, Phase, Resuming, Session, join, leave};
+use crate::session::{
+    Claimed, CommitError, Input, Output, Phase, Resuming, Session, SessionKind, join, leave,
+};
 use crate::token::Claims;
 
 /// Arguments for taking over a session.
@@ -63,6 +65,7 @@ impl Adopting {
             (now, self.wall),
         );
         core.set_client(&participant.client, "");
+        core.kind = SessionKind::of(&participant.client, &participant.permission);
         core.peers_pending = true;
         core
     }
@@ -175,7 +178,7 @@ impl Session {
         let (Phase::Live(live) | Phase::Ended(Some(live))) = &self.phase else {
             return None;
         };
-        (!self.core.is_viewer && live.me.client.can_be_taken_over()).then_some(&live.me)
+        (self.core.kind.is_logged() && live.me.client.can_be_taken_over()).then_some(&live.me)
     }
 
     /// Whether the client follows a nomination by its standby.
@@ -403,10 +406,10 @@ impl Adoption {
         live.introduced.is_incomplete = true;
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
         live.reorder_buffer = Some(ReorderBuffer::new(now));
-        let flow = if core.quirks.has_no_signalling {
-            live.continue_resource(core, now)
-        } else {
+        let flow = if core.kind.has_signalling() {
             live.resume(core, now, self.resuming.clone())
+        } else {
+            live.continue_resource(core, now)
         };
         live.confirm_presence(core);
         Err((Box::new(live), flow))
