@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::{Serialize, Serializer};
+use serde_norway::{Value, to_value};
 use sha2::{Digest, Sha256};
 
 use crate::file::File;
@@ -9,31 +11,41 @@ use crate::value::Period;
 use crate::{ConfigError, LimitConfig, RoomConfig};
 
 /// Settings that must be equal on all nodes.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ClusterConfig {
     /// Name of the cluster.
     pub name: String,
     /// Number of Raft voters per region.
     pub voters: u16,
     /// Raft heartbeat interval.
+    #[serde(serialize_with = "period")]
     pub heartbeat: Duration,
     /// Minimum Raft election timeout.
+    #[serde(serialize_with = "period")]
     pub election_timeout_min: Duration,
     /// Maximum Raft election timeout.
+    #[serde(serialize_with = "period")]
     pub election_timeout_max: Duration,
     /// Time after which an unreachable voter is replaced.
+    #[serde(serialize_with = "period")]
     pub voter_replace_after: Duration,
     /// Time after which an unreachable learner is removed. Zero keeps it forever.
+    #[serde(serialize_with = "period")]
     pub node_remove_after: Duration,
     /// Time without contact after which a node counts as unreachable.
+    #[serde(serialize_with = "period")]
     pub failure_detection: Duration,
     /// Time after which a reachable but unhealthy node is declared lost.
+    #[serde(serialize_with = "period")]
     pub node_lost_after: Duration,
     /// Maximum clock skew of a joining node.
+    #[serde(serialize_with = "period")]
     pub clock_skew_max: Duration,
     /// Default room settings.
+    #[serde(skip)]
     pub room: RoomConfig,
     /// Size limits for client input.
+    #[serde(skip)]
     pub limit: LimitConfig,
 }
 
@@ -41,9 +53,49 @@ impl ClusterConfig {
     /// Returns the hash that nodes compare to detect a configuration mismatch.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
-        // Hashing the `Debug` output is safe, because it is stable within a software version. Nodes
-        // compare their versions before their hashes.
-        Sha256::digest(format!("{self:?}")).into()
+        Sha256::digest(self.describe().join("\n")).into()
+    }
+
+    /// Returns one line per setting, such as `room.empty_timeout: 300`, for naming a mismatch.
+    #[must_use]
+    pub fn describe(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (section, tree) in [
+            ("cluster", to_value(self)),
+            ("room", to_value(&self.room)),
+            ("limit", to_value(&self.limit)),
+        ] {
+            describe(
+                section,
+                &tree.expect("settings are maps of scalars"),
+                &mut lines,
+            );
+        }
+        lines
+    }
+}
+
+fn describe(path: &str, value: &Value, lines: &mut Vec<String>) {
+    if let Value::Mapping(map) = value {
+        for (key, value) in map {
+            describe(
+                &format!("{path}.{}", key.as_str().unwrap_or_default()),
+                value,
+                lines,
+            );
+        }
+    } else {
+        let text = serde_norway::to_string(value).expect("a scalar is valid YAML");
+        lines.push(format!("{path}: {}", text.trim_end()));
+    }
+}
+
+/// Writes a duration as the configuration file accepts it.
+fn period<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    if duration.subsec_nanos() == 0 {
+        serializer.collect_str(&format_args!("{}s", duration.as_secs()))
+    } else {
+        serializer.collect_str(&format_args!("{}ms", duration.as_nanos() as f64 / 1e6))
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_norway::Value;
 
-use super::{ClusterConfig, ConfigError};
+use super::ConfigError;
 
 /// Checks the seeds, and that they can amount to `cluster.bootstrap_expect` nodes.
 pub(crate) fn check_seeds(seeds: &[String], expect: Option<u32>) -> Result<(), ConfigError> {
@@ -50,27 +50,6 @@ pub(crate) fn remote_redis(root: &Value) -> Option<String> {
     servers.find(|server| !is_local(server)).map(str::to_owned)
 }
 
-impl ClusterConfig {
-    /// Returns one line per setting, such as `room.empty_timeout: 300`, for naming a mismatch.
-    #[must_use]
-    pub fn describe(&self) -> Vec<String> {
-        let (text, mut section) = (format!("{self:#?}"), "cluster");
-        let mut lines = Vec::new();
-        for line in text
-            .lines()
-            .skip(1)
-            .map(|line| line.trim().trim_end_matches(','))
-        {
-            match line.split_once(": ") {
-                Some((name, value)) if value.ends_with('{') => section = name,
-                Some(_) => lines.push(format!("{section}.{line}")),
-                None => section = "cluster",
-            }
-        }
-        lines
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use crate::Config;
@@ -104,17 +83,6 @@ mod tests {
             assert!(cluster(seeds).is_err_and(|text| text.contains("list the cluster address")));
         }
         assert!(cluster("seeds: [all]").is_err_and(|text| text.contains("not host:port")));
-    }
-
-    #[test]
-    fn settings_are_described_by_their_keys() {
-        let lines = load("room: { empty_timeout: 7 }")
-            .expect("is valid")
-            .cluster
-            .describe();
-        for line in ["cluster.voters: 3", "room.empty_timeout: 7"] {
-            assert!(lines.iter().any(|one| one == line), "{lines:?}");
-        }
     }
 
     #[test]

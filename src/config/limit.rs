@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use flotilla_net::network::Network;
 use flotilla_net::tcp::Timeouts;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::ConfigError;
 use super::value::{Period, limit};
 
 /// Cluster-wide size limits. 0 means no limit.
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitConfig {
     /// Maximum size of room or participant metadata, in bytes.
@@ -40,7 +40,7 @@ pub struct LimitConfig {
     pub max_api_request_body_size: usize,
     /// Maximum participants on this node. Parsed here for [`crate::Config::participants_max`].
     /// Unlike the other fields, it may differ between nodes.
-    #[serde(rename = "num_participants")]
+    #[serde(rename = "num_participants", skip_serializing)]
     pub(crate) participants_max: u32,
 }
 

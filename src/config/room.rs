@@ -1,9 +1,9 @@
 //! The `room` section: the defaults of every room in the cluster.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// Default room settings.
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(default)]
 pub struct RoomConfig {
     /// Whether the first join creates the room.
@@ -23,7 +23,7 @@ pub struct RoomConfig {
 }
 
 /// The default playout delay of rooms.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct PlayoutDelayConfig {
     /// Whether the delay applies.

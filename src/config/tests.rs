@@ -486,3 +486,27 @@ fn unsupported_codecs_are_skipped_without_disabling_their_media_kind() {
         assert_eq!(config.ignored.len(), warnings);
     }
 }
+
+#[test]
+fn settings_are_described_by_their_keys() {
+    let lines = load("room: { empty_timeout: 7 }")
+        .expect("is valid")
+        .cluster
+        .describe();
+    let keys: Vec<_> = keys::all().map(|key| key.path).collect();
+    for line in &lines {
+        assert!(
+            keys.iter().any(|key| line.starts_with(&format!("{key}: "))),
+            "{line}"
+        );
+    }
+    for line in [
+        "cluster.voters: 3",
+        "room.empty_timeout: 7",
+        "cluster.heartbeat: 50ms",
+        "room.playout_delay.min: 0",
+        "room.sync_streams: false",
+    ] {
+        assert!(lines.iter().any(|one| one == line), "{lines:?}");
+    }
+}
