@@ -3,6 +3,7 @@
 //! The detector confirms a suspected failure with indirect pings. The Raft leader then proposes
 //! `NodeLost`. If the failed node is the leader, another node starts an election.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::detector::{
@@ -10,7 +11,7 @@ use flotilla_control::liveness::detector::{
 };
 use flotilla_control::liveness::quorum::Suspicion;
 use flotilla_model::command::{Command, Rejection};
-use flotilla_model::id::NodeId;
+use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::{Group, ProposeError};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
@@ -31,6 +32,8 @@ pub struct DetectorTask {
     /// Tasks that propose `NodeLost` or wait before a recheck. Each returns the suspected node's
     /// id.
     steps: JoinSet<NodeId>,
+    /// The last declared loss of each node: its boot id, its returns and the Raft term. Retries log nothing.
+    declared: BTreeMap<NodeId, (BootId, u32, u64)>,
 }
 
 impl DetectorTask {
@@ -51,6 +54,7 @@ impl DetectorTask {
             detector: FailureDetector::new(node, config),
             probes: JoinSet::new(),
             steps: JoinSet::new(),
+            declared: BTreeMap::new(),
         }
     }
 
@@ -142,17 +146,21 @@ impl DetectorTask {
         else {
             return;
         };
-        info!(
-            peer = %suspect,
-            cause = cause.name(),
-            silent_ms = last_seen.elapsed().as_millis(),
-            "node is lost; its participants move"
-        );
         self.takeovers.detected(suspect, cause, last_seen);
         let group = self.group.clone();
         // Propose in the current Raft term only: after a leader change, the evidence of the failure
         // may be stale.
         let term = group.status().term;
+        let loss = (epoch.boot, epoch.returns, term);
+        let is_retry = self.declared.insert(suspect, loss) == Some(loss);
+        if !is_retry {
+            info!(
+                peer = %suspect,
+                cause = cause.name(),
+                silent_ms = last_seen.elapsed().as_millis(),
+                "node is lost; its participants move"
+            );
+        }
         self.steps.spawn(async move {
             let lost = Command::NodeLost {
                 node: suspect,
@@ -170,6 +178,7 @@ impl DetectorTask {
                 ),
                 // Ignore this rejection, because it means that the suspected node has recovered.
                 Err(ProposeError::Rejected(Rejection::StaleEpoch)) => {}
+                Err(_) if is_retry => {}
                 Err(error) => warn!(peer = %suspect, %error, "cannot commit the loss of a node; retrying while a majority of the voters is reachable"),
             }
             suspect
