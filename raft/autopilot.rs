@@ -86,7 +86,7 @@ impl Group {
             ChangeOutcome::Refused(reason) => tracing::warn!(
                 ?change,
                 reason,
-                "Raft refused a change of the autopilot; see `flotilla cluster status`"
+                "Raft refused the autopilot's membership change; see `flotilla cluster status`"
             ),
             ChangeOutcome::Busy(reason) => tracing::debug!(?change, reason, "change deferred"),
         }

@@ -30,9 +30,12 @@ const CONTACT_INTERVAL: Duration = Duration::from_secs(2);
 /// Why a data directory must not take part in Raft again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum Mismatch {
-    /// The node was removed, or a node with its id and another data directory has replaced it.
-    #[error("it is no longer a member of the region")]
-    NotMember,
+    /// An operator or the autopilot has removed the node.
+    #[error("it was removed from the region, by an operator or after `cluster.node_remove_after`")]
+    Removed,
+    /// A node with this id and another data directory is the member now.
+    #[error("another data directory has replaced it as the member with this node id")]
+    Replaced,
     /// The directory is an older copy, so the node could contradict its own votes.
     #[error("its log ends at entry {stored}, but it has acknowledged entry {acknowledged}")]
     RolledBack {
@@ -159,8 +162,11 @@ impl Group {
             else {
                 continue;
             };
+            if known.incarnations.is_empty() {
+                return Err(Mismatch::Removed);
+            }
             if !known.incarnations.contains(&core.local.incarnation) {
-                return Err(Mismatch::NotMember);
+                return Err(Mismatch::Replaced);
             }
             acknowledged = known.matched;
         }

@@ -611,8 +611,10 @@ fn run_in(namespace: Option<&str>, program: &Path, arguments: &[&str]) -> Result
         String::from_utf8_lossy(&done.stdout),
         String::from_utf8_lossy(&done.stderr),
     );
+    // The JSON status of an unhealthy region is an answer too, unless the node has no log yet.
+    let is_status = matches!(done.status.code(), Some(2 | 3)) && out.contains("\"cluster\"");
     ensure!(
-        done.status.success(),
+        done.status.success() || is_status,
         "flotilla {}: {out}{err}",
         arguments.join(" ")
     );

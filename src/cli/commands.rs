@@ -49,7 +49,7 @@ enum Command {
     /// Check configuration files.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Bootstrap or join a cluster, show its status, or remove a node.
+    /// Bootstrap, join, back up, restore or recover a cluster, show its status, or remove a node.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Drain a node or return it to service.

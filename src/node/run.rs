@@ -308,7 +308,7 @@ pub fn channels(config: &Config, secrets: &Secrets) -> anyhow::Result<Channels> 
         }
     };
     let channels = Channels::new(tls);
-    let remedy = "cluster.tls: cert_file, key_file and ca_file must be PEM files, and the key that of the certificate";
+    let remedy = "cluster.tls: cert_file, key_file and ca_file must be PEM files, and the key must match the certificate";
     channels.server().context(remedy)?;
     Ok(channels)
 }

@@ -60,7 +60,7 @@ async fn removed_node_and_older_copy_of_a_data_directory_are_mismatches() {
     );
     let removed = async move { group.remove_node(NodeId(id)).await };
     cluster.nodes[&leader].on(removed).await.expect("removed");
-    assert_eq!(verify(&cluster, id).await, Err(Mismatch::NotMember));
+    assert_eq!(verify(&cluster, id).await, Err(Mismatch::Removed));
 }
 
 #[tokio::test]

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use flotilla_config::Config;
+use flotilla_node::api::admin::Starting;
 use flotilla_node::api::admin::proto::{self, LogId, RegionStatus};
-use flotilla_node::api::health::STARTING;
 
 use self::client::{Client, TlsFiles};
 
@@ -261,31 +261,52 @@ pub(crate) async fn run(mut args: AdminArgs) -> anyhow::Result<()> {
     if let AdminCommand::Watch { room, after } = args.command {
         return watch::run(&mut client, room.unwrap_or_default(), after, args.json).await;
     }
-    let is_summary = matches!(args.command, AdminCommand::Status) && !args.json;
-    let (json, table) = match execute(&mut client, args.command).await {
-        Err(error) if is_summary && error.to_string().starts_with(STARTING) => {
-            emit(&format!("unavailable: {error}\n"))?;
-            return Err(ExitStatus(3).into());
-        }
-        executed => executed?,
+    let print = |(json, text): (serde_json::Value, String)| {
+        emit(&if args.json {
+            format!("{json:#}\n")
+        } else {
+            text
+        })
     };
-    if args.json {
-        return emit(&format!("{json:#}\n"));
+    if !matches!(args.command, AdminCommand::Status) {
+        return print(execute(&mut client, args.command).await?);
     }
-    emit(&table)?;
-    match json["health"].as_str() {
-        Some("degraded") => Err(ExitStatus(2).into()),
-        Some("unavailable") => Err(ExitStatus(3).into()),
-        _ => Ok(()),
+    let (health, output) = status(&mut client).await?;
+    print(output)?;
+    match health {
+        proto::Health::Degraded => Err(ExitStatus(2).into()),
+        proto::Health::Unavailable => Err(ExitStatus(3).into()),
+        proto::Health::Healthy | proto::Health::Unspecified => Ok(()),
     }
 }
 
-/// Creates a client for the node at `--address`.
+/// Returns the region's health, and the output of `status` as JSON and as text.
+async fn status(
+    client: &mut Client,
+) -> anyhow::Result<(proto::Health, (serde_json::Value, String))> {
+    match client.status().await {
+        Ok(view) => Ok((
+            view.status.health(),
+            (json::status(&view), table::status(&view)),
+        )),
+        Err(error) if error.is::<Starting>() => {
+            let json =
+                serde_json::json!({ "health": "unavailable", "problems": [error.to_string()] });
+            Ok((
+                proto::Health::Unavailable,
+                (json, format!("unavailable: {error}\n")),
+            ))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Returns the bytes of a backup file from the node that `args` names.
 pub(super) async fn download_backup(args: &AdminArgs) -> anyhow::Result<Vec<u8>> {
     client(args)?.backup().await
 }
 
+/// Creates a client for the node at `--address`.
 fn client(args: &AdminArgs) -> anyhow::Result<Client> {
     let tls = TlsFiles {
         authority: args.ca_file.clone(),
@@ -306,10 +327,7 @@ async fn execute(
     command: AdminCommand,
 ) -> anyhow::Result<(serde_json::Value, String)> {
     Ok(match command {
-        AdminCommand::Status => {
-            let status = client.status().await?;
-            (json::status(&status), table::status(&status))
-        }
+        AdminCommand::Status => status(client).await?.1,
         AdminCommand::Nodes => {
             let nodes = client.nodes().await?;
             (json::nodes(&nodes), table::nodes(&nodes.nodes))

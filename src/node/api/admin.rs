@@ -48,6 +48,8 @@ mod stream;
 mod tests;
 mod webhooks;
 
+pub use error::Starting;
+
 #[cfg(feature = "fuzzing")]
 pub use page::check_page;
 
@@ -172,7 +174,7 @@ pub async fn serve_while_starting(
 ) -> Result<(), AdminError> {
     let respond = async move || {
         let reason = format!("{}: {}", super::health::STARTING, *activity.borrow());
-        tonic::Status::unavailable(reason).into_http::<axum::body::Body>()
+        tonic::Status::from(Starting(reason)).into_http::<axum::body::Body>()
     };
     let routes = axum::Router::new().fallback(respond);
     let serving = server(access.tls)?.add_routes(routes.into());

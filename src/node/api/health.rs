@@ -16,7 +16,10 @@ use crate::clock::wait_until;
 use crate::proposal::can_change;
 
 /// The beginning of the reason that a node gives until its start has finished.
-pub const STARTING: &str = "this node is starting";
+pub(super) const STARTING: &str = "this node is starting";
+/// The reason of a node that has seen its own removal, until it restarts.
+pub(super) const REMOVED: &str =
+    "this node was removed from the cluster, and joins again as a learner unless you stop it";
 /// How long a linearizable read counts as proof that this node replicates the log.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
 /// Timeout of that read, and of the whole check. After a later answer, HAProxy counts the node as dead.
@@ -82,12 +85,24 @@ fn not_ready(status: u16, reason: &str) -> Response {
     text(status, format!("Not Ready: {reason}"))
 }
 
+/// Whether the log has removed this node. A node that is still starting is no member either.
+pub(super) fn was_removed(group: &Group) -> bool {
+    let status = group.status();
+    status
+        .members
+        .iter()
+        .all(|member| member.node != status.node)
+        || !group.state().nodes.contains_key(&status.node)
+}
+
 /// Returns why this node should get no new clients.
 async fn obstacle(shared: &Shared) -> Option<&'static str> {
     let state = shared.group.state();
     let own = state.nodes.get(&shared.node).map(|own| own.state);
     Some(if !shared.open.load(Ordering::Relaxed) {
         "this node is stopping"
+    } else if was_removed(&shared.group) {
+        REMOVED
     } else if own == Some(NodeState::Draining) {
         "this node is draining; `flotilla node resume` ends that"
     } else if own.is_some_and(NodeState::is_lost) {

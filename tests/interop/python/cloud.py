@@ -11,7 +11,7 @@ import shutil
 import subprocess
 import sys
 
-from cluster import Cluster, binary
+from cluster import Cluster, admin_output, binary
 from driver import PYTHON, Agent
 from livekit import api
 from networks import Networks
@@ -122,14 +122,14 @@ class Host(Endpoint):
         def answers():
             status, text = self.cli("cluster", "status")
             assert status == code and all(part in text.splitlines()[0] for part in parts), (status, text)
+            status, text = self.cli("cluster", "status", "--json")
+            assert status == code and json.loads(text)["health"] == {0: "healthy", 2: "degraded", 3: "unavailable"}[code], text
             return True
 
         Cluster.wait(answers, 40, f"`status` on {self.name} exits with {code} and starts with {parts}")
 
     def admin(self, *words):
-        status, text = self.cli("admin", "--json", *words)
-        assert status == 0, text
-        return json.loads(text)
+        return admin_output(*self.cli("admin", "--json", *words))
 
 
 class Cloud:

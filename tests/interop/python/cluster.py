@@ -68,6 +68,14 @@ def placement_weight(room, number):
     return mix(hashed ^ mix(number))
 
 
+def admin_output(code, text):
+    """Parses the output of `flotilla admin --json`. It accepts the status of an unhealthy region, unless the node is starting."""
+    assert code == 0 or '"cluster"' in text, text
+    output = json.loads(text)
+    assert code == {"degraded": 2, "unavailable": 3}.get(output.get("health"), 0), (code, text)
+    return output
+
+
 class Node:
     """A node's process and configuration."""
 
@@ -273,9 +281,9 @@ class Cluster:
         alive = [n for n in self.nodes if n.process and n.process.poll() is None]
         target = self.node(node) if node else alive[0]
         done = self.cli(
-            "admin", "--address", target.admin_address, "--token", ADMIN_TOKEN, "--json", *arguments
+            "admin", "--address", target.admin_address, "--token", ADMIN_TOKEN, "--json", *arguments, check=False
         )
-        return json.loads(done.stdout)
+        return admin_output(done.returncode, done.stdout or done.stderr)
 
     def status(self, node=None):
         return self.admin("status", node=node)

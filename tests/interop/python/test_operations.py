@@ -443,6 +443,7 @@ def test_dead_voter_is_replaced_and_removed_and_returns_as_a_learner(cloud, host
     assert_one_cluster(cloud.hosts)
     assert (node_ids(learner), voters(learner)) == (ids, living)
     assert len(list(dead.data.glob("raft.set-aside.*"))) == 1
+    assert "because it was removed from the region" in dead.log.read_text()
 
 
 def test_different_values_of_bootstrap_expect_are_refused(hosts):

@@ -74,7 +74,7 @@ class Workload:
             for host in list(self.orchestrator.running):
                 status, text = await asyncio.to_thread(host.cli, "cluster", "status", "--json")
                 # A node that stops or starts does not answer, or is in no cluster yet.
-                if status == 0 and (cluster := json.loads(text).get("cluster")):
+                if status != 1 and (cluster := json.loads(text).get("cluster")):
                     self.cluster_ids.add(cluster)
                 await asyncio.sleep(0.5)
 

@@ -40,7 +40,7 @@ def follow(machines, heading, **variables):
 
 
 def status(machines, name):
-    return json.loads(machines.run(name, f"flotilla cluster status --json {CONFIG}"))
+    return json.loads(machines.run(name, f"flotilla cluster status --json {CONFIG} || test $? -gt 1"))
 
 
 def wait_for_three_voters(machines):

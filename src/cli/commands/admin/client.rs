@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use flotilla_node::api::admin::proto;
 use flotilla_node::api::admin::proto::admin_client::AdminClient;
+use flotilla_node::api::admin::{Starting, proto};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -157,6 +157,9 @@ impl Client {
 
     /// Converts a gRPC status into an error message for the operator.
     pub(super) fn explain(&self, status: &Status) -> anyhow::Error {
+        if let Some(starting) = Starting::of(status) {
+            return starting.into();
+        }
         let source = std::error::Error::source(status);
         let unreachable = source.is_some_and(|source| source.is::<tonic::transport::Error>());
         let address = &self.address;

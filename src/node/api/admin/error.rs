@@ -77,3 +77,30 @@ pub(super) fn of_feed(error: &FeedError) -> Status {
         FeedError::Stopped => Status::unavailable(error.to_string()),
     }
 }
+
+/// The gRPC metadata key that marks a [`Starting`] error.
+const STARTING_KEY: &str = "flotilla-starting";
+
+/// The `UNAVAILABLE` error of a node that has not finished its start. Holds the message for the operator.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Starting(pub(super) String);
+
+impl Starting {
+    /// Returns the error if `status` comes from a starting node.
+    #[must_use]
+    pub fn of(status: &Status) -> Option<Self> {
+        status
+            .metadata()
+            .contains_key(STARTING_KEY)
+            .then(|| Self(status.message().to_owned()))
+    }
+}
+
+impl From<Starting> for Status {
+    fn from(starting: Starting) -> Self {
+        let mut status = Self::unavailable(starting.0);
+        status.metadata_mut().insert(STARTING_KEY, 1.into());
+        status
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotilla_model::cluster::NodeState;
@@ -15,6 +16,7 @@ use super::page::Pager;
 use super::relay_stats::LiveRelayStats;
 use super::service::{AdminService, required};
 use super::{convert, proto};
+use crate::api::health::{REMOVED, was_removed};
 use crate::mesh::proto::PathInUse;
 use crate::proposal::can_change;
 use crate::takeover::history::TakeoverRecord;
@@ -44,7 +46,11 @@ impl AdminService {
             }
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
-        let health = if !has_quorum {
+        let is_starting = self.context.is_starting.load(Ordering::Relaxed);
+        let health = if !is_starting && was_removed(group) {
+            problems = vec![REMOVED.to_owned()];
+            proto::Health::Unavailable
+        } else if !has_quorum {
             problems = vec![NO_QUORUM.to_owned()];
             proto::Health::Unavailable
         } else if problems.is_empty() {

@@ -193,7 +193,7 @@ impl Admin for AdminService {
             .is_starting
             .load(std::sync::atomic::Ordering::Relaxed)
         {
-            return Err(Status::unavailable(crate::api::health::STARTING));
+            return Err(super::Starting(crate::api::health::STARTING.to_owned()).into());
         }
         self.changes(request.into_inner()).map(Response::new)
     }
