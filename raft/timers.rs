@@ -95,7 +95,11 @@ pub(crate) async fn run(core: &Core) {
                 return;
             }
         }
-        let tick = period.filter(|_| !is_alone).map(next_aligned_tick);
+        let tick = if is_alone {
+            None
+        } else {
+            period.map(next_aligned_tick)
+        };
         tokio::select! {
             () = sleep_until(tick) => {}
             changed = roles.changed() => if changed.is_err() {

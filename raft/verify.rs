@@ -157,11 +157,12 @@ impl Group {
             if peer.generation > generation {
                 return Err(Mismatch::Superseded(NodeId(peer.node)));
             }
-            let Some(known) =
-                (peer.confirmation.as_ref()).filter(|_| peer.generation == generation)
-            else {
+            let Some(known) = peer.confirmation.as_ref() else {
                 continue;
             };
+            if peer.generation != generation {
+                continue;
+            }
             if known.incarnations.is_empty() {
                 return Err(Mismatch::Removed);
             }
@@ -189,7 +190,11 @@ impl Core {
             incarnations: known.map(|member| member.incarnation).collect(),
             matched: matched(&metrics, asking).unwrap_or(0),
         };
-        let cluster = self.local.cluster.id().filter(|_| self.is_initialized());
+        let cluster = if self.is_initialized() {
+            self.local.cluster.id()
+        } else {
+            None
+        };
         let last = self.raft.data_metrics().borrow_watched().last_log;
         InspectResponse {
             node: self.config.node.0,

@@ -402,11 +402,16 @@ where
             encoded.bytes.extend_from_slice(&[0; 4]);
             encode(&entry, &mut encoded.bytes)?;
             let size = encoded.bytes.len() - start - 4;
-            let length = u32::try_from(size).ok().filter(|_| size <= ENTRY_MAX);
-            let length = length.ok_or(StoreError::TooLarge {
-                size,
-                limit: ENTRY_MAX,
-            })?;
+            let length = match u32::try_from(size) {
+                Ok(length) if size <= ENTRY_MAX => length,
+                _ => {
+                    return Err(StoreError::TooLarge {
+                        size,
+                        limit: ENTRY_MAX,
+                    }
+                    .into());
+                }
+            };
             encoded.bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
             encoded.ends.push(encoded.bytes.len());
             fresh.push(Cached { size, entry });

@@ -408,14 +408,16 @@ impl Cluster {
             wait(limit, "every node votes", || {
                 Ok(self.voters(nodes[0])? >= nodes.len().min(3))
             })?;
-            for (name, theirs) in regions.iter().filter(|_| regions.len() > 1) {
-                wait(limit, "the regions know each other", || {
-                    let seen = self.region_at(nodes[0], name)?;
-                    Ok(seen["nodes"] == json!(theirs)
-                        && seen["url"] != ""
-                        && seen["status"] == "serving"
-                        && seen["leader"].is_u64())
-                })?;
+            if regions.len() > 1 {
+                for (name, theirs) in regions.iter() {
+                    wait(limit, "the regions know each other", || {
+                        let seen = self.region_at(nodes[0], name)?;
+                        Ok(seen["nodes"] == json!(theirs)
+                            && seen["url"] != ""
+                            && seen["status"] == "serving"
+                            && seen["leader"].is_u64())
+                    })?;
+                }
             }
         }
         Ok(())

@@ -186,7 +186,9 @@ async fn read(
             Some(proto::data_packet::Value::User(user)) if user.topic.as_deref() == Some(TOPIC)
         );
         let number = message.user().and_then(|payload| payload.first_chunk());
-        if let Some(number) = number.filter(|_| is_of_call) {
+        if let Some(number) = number
+            && is_of_call
+        {
             let number = u32::from_be_bytes(*number);
             let mut observations = observations.lock().expect("lock is not poisoned");
             let from = message.packet.participant_identity;

@@ -87,10 +87,12 @@ fn split(feed: &Feed, result: &mut CheckResult) -> Vec<Segment> {
     let mut segments: Vec<Segment> = Vec::new();
     for message in &feed.messages {
         let FeedMessage { revision, content } = message;
-        let Some(last) = segments
-            .last_mut()
-            .filter(|_| *content != FeedContent::Snapshot)
-        else {
+        let continued = if *content == FeedContent::Snapshot {
+            None
+        } else {
+            segments.last_mut()
+        };
+        let Some(last) = continued else {
             if *content != FeedContent::Snapshot {
                 result.violated(format!(
                     "node {}'s feed starts without a snapshot",

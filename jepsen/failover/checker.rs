@@ -221,12 +221,14 @@ pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
             let subscribed = to.publishers.as_ref();
             let is_subscribed =
                 subscribed.is_none_or(|publishers| publishers.contains(&from.identity));
-            for media in Media::ALL.into_iter().filter(|_| is_subscribed) {
-                let gap = gap_of(window, from, to, media);
-                counts.tracks_lost += usize::from(gap.open);
-                let is_stalled = gap.path == Path::AcrossLink && gap.ms >= STALLED_AFTER;
-                counts.streams_stalled += usize::from(is_stalled);
-                gaps.push(gap);
+            if is_subscribed {
+                for media in Media::ALL {
+                    let gap = gap_of(window, from, to, media);
+                    counts.tracks_lost += usize::from(gap.open);
+                    let is_stalled = gap.path == Path::AcrossLink && gap.ms >= STALLED_AFTER;
+                    counts.streams_stalled += usize::from(is_stalled);
+                    gaps.push(gap);
+                }
             }
             count_messages(window, from, to, &mut counts, &mut lost);
         }

@@ -450,7 +450,10 @@ fn hosts(packet: &[u8]) -> Option<(Host, Host)> {
 
 fn datagram(packet: &[u8], node: Host) -> Option<Datagram> {
     let header = usize::from(packet[0] & 15) * 4;
-    let udp = packet.get(header..).filter(|_| packet[9] == 17)?;
+    let udp = packet.get(header..)?;
+    if packet[9] != 17 {
+        return None;
+    }
     if udp.len() < 8 {
         return None;
     }

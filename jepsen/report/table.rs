@@ -67,7 +67,11 @@ pub(crate) fn rows(outcomes: &[&Outcome]) -> Vec<Row> {
             nodes,
             n: group.unavailable.len(),
             indeterminate: group.indeterminate,
-            missing: group.missing.filter(|_| group.unavailable.is_empty()),
+            missing: if group.unavailable.is_empty() {
+                group.missing
+            } else {
+                None
+            },
             unavailable: Percentiles::of(group.unavailable),
             recovery: Percentiles::of(group.recovery),
             media: Percentiles::of(group.media),

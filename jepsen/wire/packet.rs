@@ -101,7 +101,11 @@ impl Datagram {
                 };
                 if (192..=223).contains(bytes.get(1)?) {
                     let whole = self.length == bytes.len();
-                    let last = bytes.len().checked_sub(4).filter(|_| whole);
+                    let last = if whole {
+                        bytes.len().checked_sub(4)
+                    } else {
+                        None
+                    };
                     let index = last
                         .and_then(number)
                         // Mask the E (encrypted) flag.

@@ -351,7 +351,7 @@ impl Worker {
     ) {
         let is_own = text(&response["metadata"]) == action.value;
         self.process
-            .end(action, Kind::Ok, version.filter(|_| is_own), None);
+            .end(action, Kind::Ok, if is_own { version } else { None }, None);
     }
 
     /// Records a `not_found` response as two operations: a failed write, and a read that found no

@@ -377,10 +377,10 @@ impl TurnConfig {
         };
         let mut urls = Vec::new();
         for (port, transport) in [(self.udp_port, "udp"), (self.tcp_port, "tcp")] {
-            let ips = [false, true]
-                .into_iter()
-                .filter_map(best)
-                .filter(|_| port != 0);
+            if port == 0 {
+                continue;
+            }
+            let ips = [false, true].into_iter().filter_map(best);
             urls.extend(ips.map(|ip| url("turn", &ip.to_string(), port, transport)));
         }
         if self.tls_port != 0 {

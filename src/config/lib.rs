@@ -486,9 +486,11 @@ impl Config {
     /// Returns the warning for a node whose UDP ports leave cores without a shard.
     #[must_use]
     pub fn shards_warning(&self) -> Option<String> {
-        self.shards
-            .warning(self.udp_port)
-            .filter(|_| !self.development)
+        if self.development {
+            None
+        } else {
+            self.shards.warning(self.udp_port)
+        }
     }
 
     /// The secret of one API key.

@@ -112,7 +112,11 @@ impl Plan {
             if requested.is_some_and(|(epoch, _)| *epoch == participant.epoch) {
                 continue;
             }
-            let standby = state.standby(participant).filter(|_| is_draining);
+            let standby = if is_draining {
+                state.standby(participant)
+            } else {
+                None
+            };
             let Some(home) = standby.or(state.regions.has_alternative().then_some(self.node))
             else {
                 break;

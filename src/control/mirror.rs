@@ -184,10 +184,11 @@ impl Mirror {
         while bytes < IMPORT_BYTES
             && let Some(key) = self.pending.pop_first()
         {
-            let record = self
-                .records
-                .get(&key)
-                .filter(|_| !self.is_in_deleted_room(&trial, &key));
+            let record = if self.is_in_deleted_room(&trial, &key) {
+                None
+            } else {
+                self.records.get(&key)
+            };
             if trial.try_import(at, &self.region, &key, record) {
                 bytes += encoded_len(&(&key, record));
                 match record {

@@ -124,8 +124,10 @@ pub fn candidates(
         // room's next node, unless the room has moved there as a whole.
         let is_served =
             |one: &Participant| !one.presence.awaits_client || !node.standby_addresses.is_empty();
-        let present = room.filter(|_| colocates).into_iter();
-        let present = present.flat_map(|room| room.participants.at(node.id));
+        let present = if colocates { room } else { None };
+        let present = present
+            .into_iter()
+            .flat_map(|room| room.participants.at(node.id));
         let served: Vec<_> = present.filter(|one| is_served(one)).collect();
         let is_first = if colocates {
             served

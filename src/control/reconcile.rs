@@ -191,7 +191,9 @@ impl Reconciler {
             if was.zip(is).is_some_and(|(was, is)| was != is) {
                 return self.relayed_rooms(state);
             }
-            resized.extend(Some(*id).filter(|_| was != is));
+            if was != is {
+                resized.push(*id);
+            }
             if old.map(|node| node.state) != new.map(|node| node.state)
                 && state.regions.own.is_some()
             {
@@ -428,9 +430,12 @@ impl Reconciler {
             let here = forwarded.filter(|(_, node)| *node == self.node);
             let rooms = here.filter_map(|(name, _)| state.rooms.get(name));
             needed.extend(rooms.flat_map(|room| self.serving_shards(room)));
-            let Some(source) = source.filter(|_| track.announced) else {
+            let Some(source) = source else {
                 continue;
             };
+            if !track.announced {
+                continue;
+            }
             for shard in needed.into_iter().filter(|shard| *shard != source) {
                 let (from, to) = (sibling(source as u16), sibling(shard as u16));
                 desired

@@ -307,7 +307,11 @@ impl Delivery {
         let ends = self.posts.values().map(|post| post.sent_at + BURST_WINDOW);
         let burst = ends.filter(|end| *end > now);
         let is_full = burst.clone().count() >= BURST_MAX;
-        let earliest = burst.min().filter(|_| is_full).unwrap_or(now);
+        let earliest = if is_full {
+            burst.min().unwrap_or(now)
+        } else {
+            now
+        };
         // No queue waits longer than `BACKOFF_MAX`, so only throttled entries follow this one.
         let bound = (Due::At(now + BACKOFF_MAX * 2), (RoomName::from(""), None));
         let firsts = [self.schedule.first(), self.schedule.range(bound..).next()];

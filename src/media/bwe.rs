@@ -331,9 +331,12 @@ impl Estimator {
     /// Counts a retransmission of `len` bytes against the estimate.
     pub fn record_repair(&mut self, now: Instant, len: usize) {
         // Until a limit has been found, the estimate is only a lower bound.
-        let Some(estimate) = self.estimate(now).filter(|_| self.is_limited(now)) else {
+        let Some(estimate) = self.estimate(now) else {
             return;
         };
+        if !self.is_limited(now) {
+            return;
+        }
         let current = self.usage.current;
         let bps = estimate
             .0

@@ -19,7 +19,11 @@ pub(crate) fn prefetch<T: ?Sized>(value: &T) {
 fn cache_lines<T: ?Sized>(value: &T) -> impl Iterator<Item = *const u8> {
     let start = std::ptr::from_ref(value).cast::<u8>();
     let len = size_of_val(value).min(BYTES_MAX);
-    let last = len.checked_sub(1).filter(|_| len > align_of_val(value));
+    let last = if len > align_of_val(value) {
+        len.checked_sub(1)
+    } else {
+        None
+    };
     let offsets = (0..len).step_by(CACHE_LINE_BYTES).chain(last);
     offsets.map(move |offset| start.wrapping_add(offset))
 }

@@ -237,7 +237,11 @@ impl TurnSession {
         let allocation = self.allocation(now)?;
         let to = allocation.peers[peer].address;
         let is_permitted = allocation.permits(now, to);
-        let from = self.paths().nth(peer).filter(|_| is_permitted);
+        let from = if is_permitted {
+            self.paths().nth(peer)
+        } else {
+            None
+        };
         Ok(TurnOutput::Data {
             from: from.ok_or(TurnError::ForbiddenPeer)?,
             to,

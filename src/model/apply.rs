@@ -206,12 +206,16 @@ impl State {
     /// upgrade could itself be refused.
     pub(crate) fn version_for(&self, command: &Command) -> u8 {
         let is_import = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Import(_)));
-        let remote = self.regions.nodes.values().filter(|_| !is_import);
+
         let local = match command {
             // A region's first node has no record yet that could show what it reads.
             Command::PutNode(node) if self.nodes.is_empty() => node.formats.log,
             _ => self.log_version(),
         };
+        if is_import {
+            return local;
+        }
+        let remote = self.regions.nodes.values();
         remote.map(|node| node.formats.log).fold(local, u8::min)
     }
 

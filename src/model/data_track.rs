@@ -72,6 +72,10 @@ impl Participant {
     #[must_use]
     pub fn data_handle(&self, publisher: &Self, track: &TrackSid) -> Option<u16> {
         let handle = self.data_subscriptions.get(track)?.handle;
-        handle.filter(|_| may_subscribe(self, publisher, track))
+        if may_subscribe(self, publisher, track) {
+            handle
+        } else {
+            None
+        }
     }
 }

@@ -121,8 +121,9 @@ impl IngressSettings {
 
 /// Returns the ingress that a join of this kind and with these attributes names.
 pub(crate) fn id_of(kind: i32, attributes: &BTreeMap<String, String>) -> Option<EntryId> {
-    let id = attributes
-        .get(ID_ATTRIBUTE)
-        .filter(|_| kind == KIND_INGRESS)?;
+    let id = attributes.get(ID_ATTRIBUTE)?;
+    if kind != KIND_INGRESS {
+        return None;
+    }
     Some(id.as_str().into())
 }

@@ -64,11 +64,14 @@ fn restore(
     Some(Box::new(engine::Restore {
         transport: transport.map(|transport| *transport),
         // A resuming client sends no SDP for a publisher-only peer connection.
-        descriptions: restore
-            .descriptions
-            .clone()
-            .filter(|_| only != Some(Target::Publisher))
-            .map(|(offer, answer)| (offer.into(), answer.into())),
+        descriptions: if only != Some(Target::Publisher) {
+            restore
+                .descriptions
+                .clone()
+                .map(|(offer, answer)| (offer.into(), answer.into()))
+        } else {
+            None
+        },
         channels: channels
             .filter(|(target, ..)| here(*target))
             .map(|(_, label, id)| (*label, *id))

@@ -290,9 +290,12 @@ impl Remote {
         let needs_seat = limit > 0
             && join.needs_seat()
             && !state.is_revoked(&join.room, join.identities(), join.token_issued_at);
-        let Some(home) = state.home_region(&join.room).filter(|_| needs_seat) else {
+        let Some(home) = state.home_region(&join.room) else {
             return Ok(());
         };
+        if !needs_seat {
+            return Ok(());
+        }
         let reserve = async || {
             let (room, identity) = (join.room.clone(), join.identity.clone());
             let command = RegionCommand::ReserveSeat {
@@ -325,9 +328,11 @@ impl Remote {
     /// Returns RPC clients for a region's reachable nodes. The list is empty if the region is
     /// marked as unresponsive.
     fn clients(&self, state: &State, region: &Region) -> Vec<RegionsClient<PeerChannel>> {
-        let addresses = self.reachable_addresses(state, region).into_iter();
-        let addresses = addresses.filter(|_| !state.regions.is_silent(region));
-        addresses
+        if state.regions.is_silent(region) {
+            return Vec::new();
+        }
+        self.reachable_addresses(state, region)
+            .into_iter()
             .filter_map(|address| client(self.mesh.channels(), &address, Lane::Consensus).ok())
             .collect()
     }

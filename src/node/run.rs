@@ -437,12 +437,13 @@ async fn offline_address(config: &Config) -> anyhow::Result<String> {
     }
     let bind = config.cluster_bind;
     let ip = if bind.ip().is_unspecified() {
-        let given = config
-            .node_ips
-            .iter()
-            .filter(|_| config.addresses.external_ip.is_none());
+        let given = if config.addresses.external_ip.is_none() {
+            config.node_ips.first()
+        } else {
+            None
+        };
         let own = addresses::host_addresses(config)?;
-        let offered = given.chain(&own).next();
+        let offered = given.or(own.first());
         let offered = offered.context("this host has no usable address: set cluster.advertise")?;
         addresses::cluster_ip(config, *offered).await
     } else {
@@ -509,7 +510,9 @@ pub async fn run(
         }
     };
     let restarts = failure.as_ref().is_some_and(anyhow::Error::is::<Restart>);
-    if let Some(failure) = failure.as_ref().filter(|_| !restarts) {
+    if let Some(failure) = failure.as_ref()
+        && !restarts
+    {
         error!(%failure, "this node has failed and exits; start it again");
     }
     // If Raft has failed, the node cannot drain or learn of takeovers, so exit at once. Other nodes

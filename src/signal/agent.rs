@@ -406,7 +406,10 @@ impl WorkerSession {
             answer.participant_identity = format!("agent-{id}");
         }
         if let Some(index) = self.simulated.iter().position(|job| job.id == id.0) {
-            let job = self.simulated.remove(index).filter(|_| accepts)?;
+            let job = self.simulated.remove(index)?;
+            if !accepts {
+                return None;
+            }
             return self.assignment(now, (job, 1), answer).map(Step::Send);
         }
         let offered = state

@@ -202,7 +202,11 @@ pub(crate) fn check_preset(claims: &Claims, config: &SessionConfig) -> Result<()
 /// if the query has a `join_request`.
 fn publish_name(query: &Query) -> Option<&str> {
     let is_set = |name| query.get(name).filter(|value| !value.is_empty());
-    is_set("publish").filter(|_| is_set("join_request").is_none())
+    if is_set("join_request").is_none() {
+        is_set("publish")
+    } else {
+        None
+    }
 }
 
 /// Rewrites the claims for a publish-only connection, which joins as the separate participant

@@ -70,9 +70,10 @@ impl DataOut {
     /// [`Self::is_for`], it limits data track packets to the track's subscribers.
     pub fn recipients<'a>(&'a self, room: Option<&'a Room>) -> impl Fn(&Identity) -> bool + 'a {
         let is_of_track = self.channel == Channel::DataTrack;
-        let source = room
-            .filter(|_| is_of_track)
-            .and_then(|room| self.data_track(room));
+        let source = match room {
+            Some(room) if is_of_track => self.data_track(room),
+            _ => None,
+        };
         let handle = move |identity: &Identity| {
             room?
                 .participants

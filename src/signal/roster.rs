@@ -276,7 +276,9 @@ impl Batch {
         for (_, old, new) in changes(list, &self.room.participants) {
             let [old, new] = [old, new].map(|one| one.filter(|one| view.shows(one)));
             let is_same = old.zip(new).is_some_and(|(old, new)| old.sid == new.sid);
-            if let Some(old) = old.filter(|_| new.is_none() || reports_replaced && !is_same) {
+            if let Some(old) = old
+                && (new.is_none() || reports_replaced && !is_same)
+            {
                 let known = self.departed.get(&old.sid).cloned();
                 departures.push(known.unwrap_or_else(|| departure(old, region)));
             }

@@ -367,7 +367,7 @@ impl Peers {
             channels,
             offers: 0,
             is_offering: false,
-            streams: streams.filter(|_| options.feedback),
+            streams: if options.feedback { streams } else { None },
             pending_candidates: [Some(vec![]), Some(vec![])],
             fingerprints: [None, None],
             ack_progress: None,

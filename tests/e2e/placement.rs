@@ -37,7 +37,11 @@ fn homes(cluster: &Cluster) -> Result<Vec<(Value, u64)>> {
 
 fn only_home(cluster: &Cluster) -> Result<Option<u64>> {
     let nodes: BTreeSet<_> = homes(cluster)?.into_iter().map(|(_, home)| home).collect();
-    Ok(nodes.first().copied().filter(|_| nodes.len() == 1))
+    Ok(if nodes.len() == 1 {
+        nodes.first().copied()
+    } else {
+        None
+    })
 }
 
 /// Joins one client through each node, and disturbs a node while all three send reliable messages.

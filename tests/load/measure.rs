@@ -86,7 +86,7 @@ fn options(load: &Load, identity: &str, publishes: bool) -> Options {
     options.feedback = !load.is_bare;
     options.publishes = publishes;
     options.tap = Some(load.tap.clone());
-    options.tunnel = load.tunnel.clone().filter(|_| !publishes);
+    options.tunnel = if publishes { None } else { load.tunnel.clone() };
     options.timeout = Duration::from_secs(60);
     options
 }

@@ -144,7 +144,9 @@ fn find_thread(name: &str) -> Result<u32> {
             let is_it =
                 fs::read_to_string(path.join("comm")).is_ok_and(|comm| comm.starts_with(name));
             let id = path.file_name().and_then(|id| id.to_str()?.parse().ok());
-            if let Some(id) = id.filter(|_| is_it) {
+            if let Some(id) = id
+                && is_it
+            {
                 return Ok(id);
             }
         }

@@ -297,7 +297,7 @@ impl fmt::Display for Table {
                     let value = quantile(values.clone(), share);
                     value.map_or_else(|| "none".to_owned(), |value| row.unit.write(value))
                 };
-                let ours = ours.filter(|_| *server != OURS);
+                let ours = if *server == OURS { None } else { ours };
                 let ratio = ours.and_then(|ours| ratio(ours, all)).unwrap_or_default();
                 writeln!(
                     f,

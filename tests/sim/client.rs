@@ -491,7 +491,7 @@ impl World {
                 self.fact(&Fact::Joined {
                     client: number,
                     sid: &sid,
-                    instead_of: before.as_ref().filter(|_| resumed),
+                    instead_of: if resumed { before.as_ref() } else { None },
                 });
                 self.observer.coverage.joins += 1;
             }
@@ -662,7 +662,9 @@ impl World {
                 sequence,
             });
         }
-        if let Some(association) = association.filter(|_| ready) {
+        if let Some(association) = association
+            && ready
+        {
             self.transmit(number, association, payload);
         }
     }

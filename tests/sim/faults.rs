@@ -311,8 +311,10 @@ impl World {
                 }
             }
             Undo::Flap(links, is_cut) => {
-                for (from, to) in links.into_iter().filter(|_| is_cut) {
-                    self.net.restore(from, to);
+                if is_cut {
+                    for (from, to) in links {
+                        self.net.restore(from, to);
+                    }
                 }
             }
             Undo::Clear => self.net.conditions = NORMAL,

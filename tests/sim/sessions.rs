@@ -626,7 +626,7 @@ impl World {
         };
         let lingering = task.lingering.map(|(connection, _)| connection);
         let is_leave = matches!(response.message, Some(signal_response::Message::Leave(_)));
-        let connection = task.connection.or(lingering.filter(|_| is_leave));
+        let connection = task.connection.or(if is_leave { lingering } else { None });
         if let Some(connection) = connection {
             self.respond(id, client, connection, response);
         }

@@ -91,9 +91,10 @@ impl Backoff {
         self.limit = doublings.map(|doublings| Limit {
             bps: delivered.max(worked.unwrap_or(0)),
             until: now + (WAIT_MIN * (1 << doublings.min(8))).min(WAIT_MAX),
-            estimate: failed
-                .filter(|_| has_probes)
-                .map_or(u64::MAX, |upgrade| upgrade.estimate),
+            estimate: match failed {
+                Some(upgrade) if has_probes => upgrade.estimate,
+                _ => u64::MAX,
+            },
         });
         worked.filter(|worked| *worked < delivered * 3 / 2)
     }

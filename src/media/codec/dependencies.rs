@@ -84,7 +84,9 @@ impl Reader {
                 (head, frame, layers.flatten())
             }
         };
-        if let Some(frame) = frame.filter(|_| codec == Codec::Av1) {
+        if let Some(frame) = frame
+            && codec == Codec::Av1
+        {
             inspection.is_frame_start = head & IS_START != 0;
             inspection.descriptor.temporal = frame.temporal;
             inspection.descriptor.is_switching_up_point = frame.is_switching_up_point;

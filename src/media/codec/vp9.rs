@@ -80,11 +80,13 @@ fn read_structure(descriptor: &mut Descriptor, payload: &[u8]) -> Option<Spatial
     let declared = usize::from(head >> 5) + 1;
     let count = declared.min(SPATIAL_LAYERS_MAX) as u8;
     let mut sizes = [None; SPATIAL_LAYERS_MAX];
-    for layer in (0..declared).filter(|_| head & 0x10 != 0) {
-        let width = u16::from_be_bytes([next()?, next()?]).into();
-        let height = u16::from_be_bytes([next()?, next()?]).into();
-        if let Some(size) = sizes.get_mut(layer) {
-            *size = Some(Size { width, height });
+    if head & 0x10 != 0 {
+        for layer in 0..declared {
+            let width = u16::from_be_bytes([next()?, next()?]).into();
+            let height = u16::from_be_bytes([next()?, next()?]).into();
+            if let Some(size) = sizes.get_mut(layer) {
+                *size = Some(Size { width, height });
+            }
         }
     }
     let pictures = if head & 0x08 == 0 { 0 } else { next()? };

@@ -80,7 +80,7 @@ impl SdpState {
     /// Returns the SDP offer and answer if they changed since the last call.
     pub(crate) fn take_new(&mut self) -> Option<Descriptions> {
         let is_new = std::mem::take(&mut self.is_new);
-        self.agreed.clone().filter(|_| is_new)
+        if is_new { self.agreed.clone() } else { None }
     }
 }
 

@@ -32,7 +32,10 @@ impl<'a> PeerWire<'a> {
     #[inline]
     fn srtp_writer(&mut self, peer: PeerId) -> Option<SrtpWriter<'_>> {
         let peer = self.peers.get_mut(&peer)?;
-        let to = peer.transport.destination().filter(|_| !peer.suspended)?;
+        let to = peer.transport.destination()?;
+        if peer.suspended {
+            return None;
+        }
         Some(SrtpWriter {
             to,
             video_types: if to.kind.is_connection() {

@@ -62,8 +62,11 @@ impl Template {
             if has_mid { &section.mid } else { "" },
         );
         Self {
-            red: red::block_type(&section.fmtp)
-                .filter(|_| Codec::from_mime(&section.mime) == Codec::Red),
+            red: if Codec::from_mime(&section.mime) == Codec::Red {
+                red::block_type(&section.fmtp)
+            } else {
+                None
+            },
             strips_trailer: section.strips_trailer,
             ..template
         }
@@ -407,7 +410,10 @@ fn pad(buffer: &mut [u8], start: usize, len: u8) -> usize {
 #[inline]
 pub fn set_transport_sequence(packet: &mut [u8], id: u8, number: impl FnOnce() -> u16) {
     let has_extensions = packet.first().is_some_and(|first| first & 0x10 != 0);
-    let value = match packet.get_mut(HEADER_LEN..).filter(|_| has_extensions) {
+    if !has_extensions {
+        return;
+    }
+    let value = match packet.get_mut(HEADER_LEN..) {
         Some([0xbe, _, _, _, tag, high, low, ..]) if *tag == id << 4 | 1 => [high, low],
         Some([0x10, _, _, _, tag, 2, high, low, ..]) if *tag == id => [high, low],
         _ => return,

@@ -199,7 +199,11 @@ impl Router {
             .peekable();
         if video.peek().is_some() {
             let id = video.find_map(|section| section.extensions.twcc);
-            state.transport_cc = id.filter(|_| self.config.has_congestion_control);
+            state.transport_cc = if self.config.has_congestion_control {
+                id
+            } else {
+                None
+            };
             let estimator = state
                 .estimator
                 .get_or_insert_with(|| Box::new(Estimator::new(now, None)));

@@ -272,18 +272,20 @@ impl Subscription {
     /// Returns the quality that the subscriber requested of its codec.
     #[must_use]
     pub fn requested(&self) -> Quality {
-        let backup = self.settings.backup_quality;
-        backup
-            .filter(|_| self.role == CodecRole::Backup)
-            .unwrap_or(self.settings.quality)
+        match self.settings.backup_quality {
+            Some(quality) if self.role == CodecRole::Backup => quality,
+            _ => self.settings.quality,
+        }
     }
 
     /// Returns the quality that the subscriber requested, limited by congestion control.
     #[must_use]
     pub fn wanted(&self) -> Quality {
-        match self.allocated.filter(|_| self.settings.enabled) {
-            Some(layer) => lower(self.requested(), quality_of(layer.spatial.into())),
-            None => Quality::Off,
+        match self.allocated {
+            Some(layer) if self.settings.enabled => {
+                lower(self.requested(), quality_of(layer.spatial.into()))
+            }
+            _ => Quality::Off,
         }
     }
 
@@ -512,9 +514,10 @@ impl Subscription {
     /// Sends a sender report with the publisher's clock mapped to outbound RTP time (RFC 3550
     /// §6.4.1). Does nothing until the publisher's first sender report for `stream` has arrived.
     pub fn send_report<W: Wire>(&mut self, now: Instant, stream: &Stream, wire: &mut W) {
-        let is_current = stream.generation == self.generation();
-        let clock = stream.clock.as_ref().filter(|_| is_current);
-        let Some((clock, ssrc)) = clock.zip(self.ssrc()) else {
+        if stream.generation != self.generation() {
+            return;
+        }
+        let Some((clock, ssrc)) = stream.clock.as_ref().zip(self.ssrc()) else {
             return;
         };
         self.report_at = Some(now + REPORT_INTERVAL);

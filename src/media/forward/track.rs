@@ -371,7 +371,9 @@ impl Track {
                 subscription.pause();
             }
         }
-        if let Some(svc) = self.svc.as_mut().filter(|_| is_muted) {
+        if let Some(svc) = self.svc.as_mut()
+            && is_muted
+        {
             svc.source.nack.clear();
         }
         let needed = self.needed_layers();

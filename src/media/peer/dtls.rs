@@ -407,7 +407,9 @@ impl Dtls {
             return Err(Discard::DtlsRefused);
         };
         let sent = drain_transmits(endpoint);
-        if let Some(active) = self.active.as_mut().filter(|_| !sent.is_empty()) {
+        if let Some(active) = self.active.as_mut()
+            && !sent.is_empty()
+        {
             *active = Active::default();
         }
         for datagram in &sent {

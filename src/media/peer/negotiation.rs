@@ -599,7 +599,11 @@ impl Negotiation {
             ssrc: assignment.ssrc,
             rtx_ssrc: assignment.rtx_ssrc,
             extensions: ExtensionIds {
-                twcc: extensions.twcc.filter(|_| has_transport_cc),
+                twcc: if has_transport_cc {
+                    extensions.twcc
+                } else {
+                    None
+                },
                 ..extensions
             },
             clock_rate: codec.clock_rate,

@@ -834,10 +834,11 @@ impl Sctp {
                 ConsumerState::Slow => outgoing.skip(),
             }
             let check_at = outgoing.has_senders_waiting().then(|| now + CHECK_INTERVAL);
-            let probe_at = self
-                .slow_consumer
-                .deadline()
-                .filter(|_| outgoing.is_waiting());
+            let probe_at = if outgoing.is_waiting() {
+                self.slow_consumer.deadline()
+            } else {
+                None
+            };
             self.check_at = check_at.into_iter().chain(probe_at).min();
         }
     }

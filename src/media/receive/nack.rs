@@ -222,7 +222,11 @@ impl NackGenerator {
                 .map(|missing| missing.sequence);
         }
         Repaired {
-            round_trip: waited.filter(|_| !was_reordered && missing.tries <= 3),
+            round_trip: if !was_reordered && missing.tries <= 3 {
+                waited
+            } else {
+                None
+            },
             was_requested: waited.is_some() && !was_reordered,
         }
     }

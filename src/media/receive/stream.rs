@@ -228,7 +228,10 @@ impl Stream {
     /// none.
     #[must_use]
     pub fn cached_key_frame(&self, now: Instant, age_max: Duration) -> Option<u64> {
-        let KeyFrame { start, at, bytes } = self.key_frame.filter(|_| !self.expects_gap)?;
+        let KeyFrame { start, at, bytes } = self.key_frame?;
+        if self.expects_gap {
+            return None;
+        }
         // The rest of the ring is for the packets that arrive while the subscriber catches up.
         let fits = (self.highest? - start) * 4 < self.ring.capacity() as u64 * 3;
         let is_small = self.counters.bytes - bytes <= CACHE_BYTES_MAX;

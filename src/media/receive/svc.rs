@@ -153,9 +153,9 @@ impl Splitter {
             self.reserve(next..sequence, &packet);
             numbers = self.take_numbers(packet.layers, 1);
             self.next = Some(sequence + 1);
-            self.newest = Some(packet)
-                .filter(|_| !stored.is_padding())
-                .or(self.newest);
+            if !stored.is_padding() {
+                self.newest = Some(packet);
+            }
         } else if let Some(gap) = self.gaps.iter().find(|gap| gap.missing.contains(&sequence)) {
             let offset = sequence - gap.missing.start;
             numbers = gap.reserved.map(|first| Some(first? + offset));
@@ -163,7 +163,9 @@ impl Splitter {
         for (layer, number) in numbers.into_iter().enumerate() {
             let is_padding = packet.layers & 1 << layer == 0;
             let ends_layer = frame.is_end && usize::from(frame.layer + self.lowest) == layer;
-            let number = number.filter(|_| self.active & 1 << layer != 0);
+            if self.active & 1 << layer == 0 {
+                continue;
+            }
             parts.extend(number.map(|number| Part {
                 layer,
                 sequence: number,
@@ -183,10 +185,12 @@ impl Splitter {
             active: 1,
             ..SpatialLayers::default()
         });
-        let layers = inspection.layers.or(single);
-        let Some(layers) = layers.filter(|_| sequence > self.declared_in) else {
+        let Some(layers) = inspection.layers.or(single) else {
             return;
         };
+        if sequence <= self.declared_in {
+            return;
+        }
         if inspection.is_key_frame {
             self.lowest = lowest_layer(&layers, announced);
             self.next.get_or_insert(sequence);

@@ -79,10 +79,12 @@ impl Arrivals {
             return 0;
         };
         let time = |number: u64| self.times_us[(number % WINDOW) as usize];
-        let received = (self.next..=highest).find(|number| time(*number) != 0);
-        let Some(received) = received.filter(|_| body.len() >= 1_100) else {
+        let Some(received) = (self.next..=highest).find(|number| time(*number) != 0) else {
             return 0;
         };
+        if body.len() < 1_100 {
+            return 0;
+        }
         // Include the losses before the first received packet, which provides the reference time.
         let first = self.next.max(received.saturating_sub(STATUSES_MAX - 1));
         let reference = time(received) / REFERENCE_US;

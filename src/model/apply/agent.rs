@@ -188,12 +188,10 @@ impl State {
         room: &RoomName,
         requests: &[Arc<AgentRequest>],
     ) {
-        let Some(before) = self
-            .rooms
-            .get(room)
-            .filter(|_| !requests.is_empty())
-            .cloned()
-        else {
+        if requests.is_empty() {
+            return;
+        }
+        let Some(before) = self.rooms.get(room).cloned() else {
             return;
         };
         for (index, request) in requests.iter().enumerate() {

@@ -107,7 +107,11 @@ impl State {
             Record::Room(header) => {
                 let is_merged = self.import_room(context, header);
                 let is_deleted = self.deleted_up_to(&header.name) >= Some(header.created_at);
-                let nodes = header.audience_nodes.clone().filter(|_| !is_deleted);
+                let nodes = if is_deleted {
+                    None
+                } else {
+                    header.audience_nodes.clone()
+                };
                 self.import_audience_nodes(context, &header.name, from, &nodes.unwrap_or_default())
                     || is_merged
             }
@@ -407,9 +411,12 @@ impl State {
         loser: &Stamp,
         winner: &Stamp,
     ) {
-        let Some(written_at) = loser.written_at().filter(|_| !winner.follows(loser)) else {
+        let Some(written_at) = loser.written_at() else {
             return;
         };
+        if winner.follows(loser) {
+            return;
+        }
         let conflicts = Arc::make_mut(&mut self.regions.conflicts);
         if conflicts.len() >= limit::CONFLICTS_MAX {
             conflicts.remove(0);

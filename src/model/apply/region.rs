@@ -43,7 +43,10 @@ impl State {
 
     pub(super) fn target_of(&self, command: &Command) -> Option<&Participant> {
         let is_leave = matches!(command, Command::Leave { .. });
-        let (room, identity) = command.participant().filter(|_| !is_leave)?;
+        let (room, identity) = command.participant()?;
+        if is_leave {
+            return None;
+        }
         let (_, participant) = self.present(room, identity).ok()?;
         Some(participant)
     }

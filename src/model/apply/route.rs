@@ -88,9 +88,12 @@ impl Edit<'_> {
     }
 
     fn add_route(&mut self, to: NodeId, publisher: &Participant, track: &Track) {
-        let Some(route) = route(to, publisher).filter(|_| track.announced) else {
+        let Some(route) = route(to, publisher) else {
             return;
         };
+        if !track.announced {
+            return;
+        }
         if let Some(routes) = self.room.routes.get(&track.sid) {
             if routes.contains(&route) {
                 return;

@@ -108,16 +108,18 @@ impl ConnectionLimiter {
             let limit = self.limits.per_address;
             if entry.open >= limit {
                 let oldest = entry.idle.first().copied();
-                let may_evict = entry.open < limit + EVICTING_MAX;
-                let oldest = oldest.filter(|_| may_evict).ok_or(Refusal::Address)?;
-                state.evict(oldest);
+                if entry.open >= limit + EVICTING_MAX {
+                    return Err(Refusal::Address);
+                }
+                state.evict(oldest.ok_or(Refusal::Address)?);
             }
         }
         if state.open >= self.limits.connections || state.idle.len() >= self.idle_max {
             let oldest = state.idle.keys().next().copied();
-            let may_evict = state.open < self.limits.connections + EVICTING_MAX;
-            let oldest = oldest.filter(|_| may_evict).ok_or(Refusal::Full)?;
-            state.evict(oldest);
+            if state.open >= self.limits.connections + EVICTING_MAX {
+                return Err(Refusal::Full);
+            }
+            state.evict(oldest.ok_or(Refusal::Full)?);
         }
         state.open += 1;
         if let Some(address) = address {

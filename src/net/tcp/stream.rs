@@ -271,7 +271,8 @@ impl Stream {
         if self.evicted.as_mut().poll(context).is_ready() {
             self.evicted = Box::pin(std::future::pending());
             // In a burst, new connections evict each other before their requests are read.
-            if let Some(refusals) = self.refusals.as_ref().filter(|_| self.last_read.is_none())
+            if let Some(refusals) = self.refusals.as_ref()
+                && self.last_read.is_none()
                 && let Ok(socket) = self.socket.as_fd().try_clone_to_owned()
             {
                 refusals.send(socket.into(), Refusal::Full);

@@ -143,7 +143,9 @@ impl Receiver {
         let segment = parsed.segment_bytes.unwrap_or(len);
         let start = self.message * self.message_bytes;
         let mut count = 0;
-        if let Some(from) = from.filter(|_| !truncated) {
+        if let Some(from) = from
+            && !truncated
+        {
             // Empty datagrams are skipped.
             while self.offset < len {
                 let end = (self.offset + segment.max(1)).min(len);

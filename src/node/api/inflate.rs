@@ -179,10 +179,12 @@ impl Frames {
                 .extend_from_slice(&self.input[..passthrough_bytes]);
             self.input.advance(passthrough_bytes);
             self.passthrough_bytes -= passthrough_bytes as u64;
-            let Some(header) = Header::read(&self.input).filter(|_| self.passthrough_bytes == 0)
-            else {
+            let Some(header) = Header::read(&self.input) else {
                 return;
             };
+            if self.passthrough_bytes != 0 {
+                return;
+            }
             let opcode = header.first & OPCODE;
             let begins = header.first & COMPRESSED != 0 && (1..CLOSE).contains(&opcode);
             let continues = opcode == 0 && self.message.is_some();

@@ -109,7 +109,9 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     let mut posts = FuturesUnordered::new();
     // A refusal waits for the end of a rolling upgrade, so it must not block confirmations.
     let (mut confirming, mut refusing) = (FuturesUnordered::new(), FuturesUnordered::new());
-    while let Some(events) = queue(&group.state()).filter(|_| leads(group)) {
+    while let Some(events) = queue(&group.state())
+        && leads(group)
+    {
         delivery.handle_queue(Instant::now(), &events);
         while let Some((number, event)) = delivery.poll(Instant::now()) {
             let is_failing = delivery.is_failing();

@@ -103,9 +103,10 @@ impl Audience {
                 Err(node) => silent = Some(node),
             }
         }
-        silent
-            .filter(|_| found.len() < wanted)
-            .map_or(Ok(found), Err)
+        match silent {
+            Some(error) if found.len() < wanted => Err(error),
+            _ => Ok(found),
+        }
     }
 
     async fn list_at(

@@ -204,10 +204,11 @@ impl Feed {
             let state = remote.group.state();
             // The list of reachable nodes may be stale. Every other attempt therefore picks a
             // random node of the remote region.
-            let reachable_addresses = remote
-                .reachable_addresses(&state, &self.region)
-                .pop()
-                .filter(|_| attempt % 2 == 0);
+            let reachable_addresses = if attempt % 2 == 0 {
+                remote.reachable_addresses(&state, &self.region).pop()
+            } else {
+                None
+            };
             let address = reachable_addresses.unwrap_or_else(|| {
                 let nodes = state
                     .nodes_in(&self.region)

@@ -601,7 +601,9 @@ impl Rooms {
     fn reset_if_vacant(&mut self, name: &RoomName, before: &State) {
         let room = before.rooms.get(name);
         let was_here = room.is_some_and(|room| room.homes.contains_key(&self.node));
-        if let Some(local) = self.rooms.get_mut(name).filter(|_| !was_here) {
+        if let Some(local) = self.rooms.get_mut(name)
+            && !was_here
+        {
             local.dispatched.clear();
         }
     }
@@ -686,11 +688,10 @@ impl Rooms {
 
     /// Returns the last revision imported from `node`'s region and dispatched to local sessions.
     fn imported_of(&self, node: NodeId) -> Revision {
-        let node = self
-            .state
-            .node(node)
-            .filter(|_| self.revision == self.state.revision);
-        node.map_or(Revision(0), |node| {
+        if self.revision != self.state.revision {
+            return Revision(0);
+        }
+        self.state.node(node).map_or(Revision(0), |node| {
             self.state.regions.imported(&node.region)
         })
     }
@@ -815,12 +816,12 @@ impl Rooms {
             let mut data = to_proto(now, name, &sent, None, revision);
             (data.reach, data.is_from_viewer) = (reach.into(), is_from_viewer);
             // Viewers never delay an acknowledgement or pause a sender.
-            let is_home = elsewhere.contains(node);
-            self.outgoing.push(Outgoing {
-                receipt: receipt.clone().filter(|_| is_home),
-                share: share.clone().filter(|_| is_home),
-                ..Outgoing::new(&self.state, *node, Body::Data(data), reliable)
-            });
+            let mut outgoing = Outgoing::new(&self.state, *node, Body::Data(data), reliable);
+            if elsewhere.contains(node) {
+                outgoing.receipt = receipt.clone();
+                outgoing.share = share.clone();
+            }
+            self.outgoing.push(outgoing);
         }
         if let Some(standby) = standby {
             // The standby must cache this copy but not deliver it. To achieve that, name the

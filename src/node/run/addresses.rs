@@ -168,5 +168,9 @@ pub(super) async fn cluster_ip(config: &Config, offered: IpAddr) -> IpAddr {
         .unwrap_or_default()
         .into_iter()
         .next();
-    own.filter(|_| are_private).unwrap_or(offered)
+    if are_private {
+        own.unwrap_or(offered)
+    } else {
+        offered
+    }
 }

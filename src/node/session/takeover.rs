@@ -116,10 +116,11 @@ impl Sessions {
         let (inbox, receiver) = Inbox::new();
         let single = participant.client.single_peer_connection;
         let (former, former_epoch) = (participant.home, participant.epoch);
-        let shard = participant
-            .presence
-            .shard
-            .filter(|_| former == self.config.node && !participant.presence.awaits_client);
+        let shard = if former == self.config.node && !participant.presence.awaits_client {
+            participant.presence.shard
+        } else {
+            None
+        };
         let now = Instant::now();
         let link = if participant.has_signalling() {
             Link::upgrading(now)
@@ -329,9 +330,12 @@ impl Task {
             }
             return;
         }
-        let Some(epoch) = self.session.last_epoch().filter(|_| self.attached) else {
+        let Some(epoch) = self.session.last_epoch() else {
             return;
         };
+        if !self.attached {
+            return;
+        }
         let (session, takeover) = (self.session_ref(epoch), self.node.takeover.clone());
         if let Some(new_home) = takeover.new_home(&session) {
             let snapshots = proxy::start(&session, new_home).await;

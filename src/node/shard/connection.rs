@@ -228,7 +228,11 @@ impl Connection {
 
     /// Queues a datagram. On UDP, the caller must call [`Self::flush`] after every datagram.
     pub(super) fn push(&mut self, now: Instant, to: Path, datagram: &[u8], is_video: bool) {
-        let video = VideoPart::of(datagram).filter(|_| is_video);
+        let video = if is_video {
+            VideoPart::of(datagram)
+        } else {
+            None
+        };
         self.outbox
             .push(now, video, |out| match (&mut self.protocol, to.kind) {
                 (Protocol::Turn(client), PathKind::Turn { peer, .. }) => {

@@ -169,10 +169,14 @@ impl Connections {
             let (PathKind::Tcp(id) | PathKind::Turn { connection: id, .. }) = run[0].to.kind else {
                 continue;
             };
-            let Some(connection) = self.all.get_mut(&id).filter(|_| may()) else {
+            let Some(connection) = self.all.get_mut(&id) else {
                 report.dropped += run.len();
                 continue;
             };
+            if !may() {
+                report.dropped += run.len();
+                continue;
+            }
             let per_write = connection.socket().map_or(1, |_| run.len());
             let outcome = run.chunks(per_write).try_for_each(|datagrams| {
                 for one in datagrams {

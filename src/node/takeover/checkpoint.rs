@@ -212,10 +212,11 @@ impl CheckpointSender {
             let mut parts = full
                 .flatten()
                 .map_or_else(|| checkpoint.clone(), |full| full.parts);
-            parts.ack = checkpoint
-                .ack
-                .clone()
-                .filter(|_| successors.contains(&standby));
+            parts.ack = if successors.contains(&standby) {
+                checkpoint.ack.clone()
+            } else {
+                None
+            };
             if hub.mesh().send(standby, Body::Checkpoint(parts), true) {
                 self.synced.push(process);
             } else {

@@ -85,12 +85,12 @@ impl Takeover {
             let Some((node, mut reply)) = response else {
                 continue;
             };
-            let offer = reply
-                .proxy
-                .take()
-                .filter(|_| !is_proxied && !claim.is_restored);
+            let offer = reply.proxy.take();
             replies.push(reply);
-            if let Some(offer) = offer {
+            if let Some(offer) = offer
+                && !is_proxied
+                && !claim.is_restored
+            {
                 is_proxied = self
                     .accept_proxy_offer(&claim, node, &offer, &replies)
                     .await;

@@ -208,8 +208,10 @@ impl History {
         let cause = Cause::of(before, after, from, moved.home);
         let now = Instant::now();
         let mut record = self.lock();
-        let detection = record.detections.get(&from).copied();
-        let detection = detection.filter(|_| matches!(cause, Cause::Lost(_)));
+        let detection = match cause {
+            Cause::Lost(_) => record.detections.get(&from).copied(),
+            _ => None,
+        };
         let label = &[cause.name()];
         self.metrics.takeovers.with_label_values(label).inc();
         if let Some(detection) = detection {

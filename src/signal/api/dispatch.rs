@@ -49,9 +49,10 @@ fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError
         "AD_{:016x}",
         digest(&request.request_id.unwrap_or_else(|| ids.request()))
     ));
+    let create = request.default_room(body.room, ids)?;
     let command = AgentCommand::CreateDispatch {
         room: room.clone(),
-        create: Some(request.default_room(body.room, ids)?).filter(|_| request.config.auto_create),
+        create: request.config.auto_create.then_some(create),
         id: id.clone(),
         dispatches_max: request.config.limits.dispatches_max,
         request: agent_request(proto::RoomAgentDispatch {

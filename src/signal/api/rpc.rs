@@ -43,7 +43,10 @@ pub struct Rpc {
 /// identity that it generated.
 #[must_use]
 pub fn caller_of(content: u32, destination: Option<&str>) -> Option<(NodeId, Identity)> {
-    let caller = destination.filter(|_| content == content::RPC_RESPONSE)?;
+    let caller = destination?;
+    if content != content::RPC_RESPONSE {
+        return None;
+    }
     let (node, _) = caller.strip_prefix(CALLER_PREFIX)?.split_once(':')?;
     Some((NodeId(node.parse().ok()?), caller.into()))
 }

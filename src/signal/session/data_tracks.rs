@@ -89,12 +89,15 @@ impl Live {
         // Skip the check for a duplicate name or handle while Raft proposals are pending, because
         // they may unpublish the conflicting track. The replicated state machine still checks for
         // duplicates.
-        let own = self
-            .me
-            .data_tracks
-            .iter()
-            .filter(|_| core.proposals.is_empty());
-        let own: BTreeMap<_, _> = own.map(|(handle, track)| (*handle, &track.name)).collect();
+        let mut own = BTreeMap::new();
+        if core.proposals.is_empty() {
+            own.extend(
+                self.me
+                    .data_tracks
+                    .iter()
+                    .map(|(handle, track)| (*handle, &track.name)),
+            );
+        }
         let handle = u16::try_from(requested.pub_handle).unwrap_or(0);
         let frames = requested.frame_encoding.as_ref();
         let frames = match frames.and_then(|encoding| encoding.value.as_ref()) {

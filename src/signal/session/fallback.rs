@@ -227,7 +227,9 @@ impl Fallback {
             return;
         }
         let until = self.short_until.replace(core.now + SHORT_CONNECTION);
-        if let Some(next) = next.filter(|_| until.is_some_and(|until| core.now < until)) {
+        if let Some(next) = next
+            && until.is_some_and(|until| core.now < until)
+        {
             self.assign(core, next, "short connection");
         }
     }

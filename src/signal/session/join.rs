@@ -69,7 +69,11 @@ impl Pending {
         let mut join = join_of(claims, &parameters, core.sid.clone(), core.config.node);
         core.kind = SessionKind::of(&join.client, &join.permission);
         let audience_after = Some(core.config.audience_after).filter(|after| *after > 0);
-        join.audience_after = audience_after.filter(|_| join.may_be_viewer());
+        join.audience_after = if join.may_be_viewer() {
+            audience_after
+        } else {
+            None
+        };
         // `of_token` should not fail here, because the WebSocket upgrade already refused tokens
         // with an unknown room preset.
         let mut template = RoomTemplate::of_token(claims, &core.config).unwrap_or_default();

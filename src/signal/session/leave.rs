@@ -49,7 +49,11 @@ impl Leaving {
             sid: Some(sid),
             reason,
             revoke_before: None,
-            epoch: epoch.filter(|_| !reason.is_client_initiated()),
+            epoch: if reason.is_client_initiated() {
+                None
+            } else {
+                epoch
+            },
         };
         core.propose(command, Purpose::Leave);
         let seen_in_room = epoch.is_some();

@@ -302,7 +302,12 @@ impl Resource {
         let Some(ufrag) = ufrag.filter(|ufrag| *ufrag != self.client_ufrag) else {
             return Ok(None);
         };
-        let Some(pwd) = value(&patch.fragment, PWD).filter(|_| tag == "*") else {
+        let pwd = if tag == "*" {
+            value(&patch.fragment, PWD)
+        } else {
+            None
+        };
+        let Some(pwd) = pwd else {
             let text = "a new ice-ufrag restarts ICE, which needs an ice-pwd and `If-Match: *`";
             return Err(HttpError::bad_request(text));
         };

@@ -210,7 +210,11 @@ impl Live {
     ) {
         let desired = &self.me.subscriptions;
         // A client may report a pending subscription as unsubscribed, because it has no such track.
-        let admitted = self.subscribed.admitted().filter(|_| !reported.subscribe);
+        let admitted = if reported.subscribe {
+            None
+        } else {
+            self.subscribed.admitted()
+        };
         let changed = reported
             .track_sids
             .iter()

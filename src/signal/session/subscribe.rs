@@ -163,7 +163,11 @@ impl Subscribed {
         delay: Option<PlayoutDelay>,
     ) -> Settings {
         let base = Settings {
-            playout_delay: delay.filter(|_| track.kind == Kind::Video),
+            playout_delay: if track.kind == Kind::Video {
+                delay
+            } else {
+                None
+            },
             is_screen_share: track.source == Source::ScreenShare,
             never_pauses: !core.allows_pause,
             is_hidden: me.permission.hidden.then_some(true),
@@ -400,8 +404,11 @@ impl Live {
     /// Returns the room's playout delay. A client that would then play audio too early gets none.
     fn playout_delay(&self) -> Option<PlayoutDelay> {
         let options = &self.room.options;
-        PlayoutDelay::new(options.min_playout_delay_ms, options.max_playout_delay_ms)
-            .filter(|_| !options.sync_streams || can_sync_streams(&self.me.client))
+        if !options.sync_streams || can_sync_streams(&self.me.client) {
+            PlayoutDelay::new(options.min_playout_delay_ms, options.max_playout_delay_ms)
+        } else {
+            None
+        }
     }
 
     /// Updates a subscription after its settings or the track's layers changed.

@@ -138,7 +138,10 @@ impl Live {
         }
         let (sent, reports_replaced) = (&mut self.sent, core.protocol < 12);
         let shared = batch.shared_updates(&sent.list, core.kind.view());
-        if let Some(updates) = shared.filter(|_| sent.postponed.is_empty() && !reports_replaced) {
+        if let Some(updates) = shared
+            && sent.postponed.is_empty()
+            && !reports_replaced
+        {
             for update in updates {
                 core.reply_encoded(update.clone());
             }
@@ -246,7 +249,9 @@ impl Live {
         let due = limiter.and_then(|limiter| limiter.blocked_until(core.now));
         // Never delay an update about the client's own participant, because SDKs wait for it after
         // each change.
-        if let Some(due) = due.filter(|_| participant.sid != self.me.sid) {
+        if let Some(due) = due
+            && participant.sid != self.me.sid
+        {
             core.discards.merged_updates += 1;
             self.sent.postponed.insert(participant.sid.clone(), due);
         } else {

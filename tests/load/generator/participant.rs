@@ -157,7 +157,9 @@ impl Load {
             let (_, microphone) = client.publish("microphone", "audio/opus").await?;
             senders.spawn(self.clone().send_audio(microphone));
         }
-        if let Some(kbps) = self.profile.video_kbps.filter(|_| publishes) {
+        if let Some(kbps) = self.profile.video_kbps
+            && publishes
+        {
             let (_, camera) = client.publish("camera", "video/VP8").await?;
             senders.spawn(self.clone().send_video(camera, kbps));
         }

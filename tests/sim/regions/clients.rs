@@ -180,9 +180,12 @@ impl Simulation {
         } else {
             site.resume(room, identity, join.home)
         };
-        let Some(present) = site.participant(room, identity).filter(|_| is_taken) else {
+        let Some(present) = site.participant(room, identity) else {
             return self.end_session(index);
         };
+        if !is_taken {
+            return self.end_session(index);
+        }
         let term = present.epoch.term();
         session.rejoins = present.presence.rejoins;
         if present.needs_activation() {

@@ -69,7 +69,9 @@ fn run(seed: u64, ignores_silence: bool) -> Result<(), String> {
                 node.side = rng.below(2);
             } else if rng.per_mille(15) {
                 let is_wiped = now > 2 * START_MAX && rng.per_mille(500);
-                node.cluster = node.cluster.filter(|_| !is_wiped);
+                if is_wiped {
+                    node.cluster = None;
+                }
                 node.restart();
             }
             if now >= node.starts_at && node.cluster.is_none() && rng.per_mille(700) {

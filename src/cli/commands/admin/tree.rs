@@ -50,8 +50,10 @@ pub(super) fn trees(routes: &[Route], audience: &[AudienceNode]) -> String {
             }
         }
         // Without relays, the viewers' nodes are the roots.
-        for one in audience.iter().filter(|_| trees.is_empty()) {
-            new().draw(&mut text, one.node, "", "");
+        if trees.is_empty() {
+            for one in audience.iter() {
+                new().draw(&mut text, one.node, "", "");
+            }
         }
     }
     text
@@ -65,7 +67,11 @@ impl Tree<'_> {
         let own = self.audience.iter().filter(|one| one.node == node);
         let shards: Vec<_> = own.flat_map(|one| one.viewers.iter().enumerate()).collect();
         // Only the publisher's node and the gateways feed other nodes, which also ends any cycle.
-        let fed = self.edges.get(&node).filter(|_| indent.chars().count() < 6);
+        let fed = if indent.chars().count() < 6 {
+            self.edges.get(&node)
+        } else {
+            None
+        };
         let fed: Vec<_> = fed.into_iter().flatten().collect();
         for (at, (shard, viewers)) in shards.iter().enumerate() {
             let (branch, _) = branches(at + 1 == shards.len() + fed.len());

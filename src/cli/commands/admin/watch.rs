@@ -49,9 +49,12 @@ pub(super) async fn run(
             status.code(),
             Code::Unavailable | Code::Unknown | Code::Cancelled
         );
-        let Some(revision) = after.filter(|_| resumable) else {
+        let Some(revision) = after else {
             return Err(client.explain(&status));
         };
+        if !resumable {
+            return Err(client.explain(&status));
+        }
         if last_message.elapsed() > RECONNECT_TIMEOUT {
             bail!(
                 "{} (resume with --after {revision})",

@@ -193,9 +193,11 @@ impl Call {
         let is_v0_publisher = client == self.alice && self.protocol == Protocol::V0;
         Restore {
             transport: with_keys.then(|| self.world.snapshot(client).expect("a checkpoint")),
-            descriptions: descriptions
-                .filter(|_| !is_v0_publisher)
-                .map(|(offer, answer)| (offer.into(), answer.into())),
+            descriptions: if is_v0_publisher {
+                None
+            } else {
+                descriptions.map(|(offer, answer)| (offer.into(), answer.into()))
+            },
             channels: self.channels(client),
             sequence: 0,
         }

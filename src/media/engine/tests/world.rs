@@ -631,7 +631,11 @@ impl Client {
 
     fn deadline(&self) -> Option<Instant> {
         let sctp = self.sctp.as_ref().and_then(sctp::tests::Client::deadline);
-        let dtls = self.dtls.deadline().filter(|_| self.checked);
+        let dtls = if self.checked {
+            self.dtls.deadline()
+        } else {
+            None
+        };
         [self.next_check, dtls, sctp].into_iter().flatten().min()
     }
 

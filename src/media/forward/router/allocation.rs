@@ -137,7 +137,8 @@ impl Router {
         allocate(&mut demands, budget, usage.audio);
         let allocated_bps = total(&demands);
         estimator.allocated(now, allocated_bps);
-        if let Some(Bitrate(estimate_bps)) = estimator.estimate(now).filter(|_| !demands.is_empty())
+        if let Some(Bitrate(estimate_bps)) = estimator.estimate(now)
+            && !demands.is_empty()
         {
             tracing::debug!(target: "flotilla_media::bwe", peer = id.0, estimate_bps, allocated_bps, mode = ?budget.mode, "allocated");
         }
@@ -198,9 +199,12 @@ impl Router {
 /// Returns the rate of an audio track on the subscriber's link, in bits per second.
 fn audio_bps(track: &Track, section: &SendSection) -> u64 {
     let rates = track.layers.first().and_then(|layer| layer.rates());
-    let Some([.., all]) = rates.filter(|_| !track.is_muted) else {
+    let Some([.., all]) = rates else {
         return 0;
     };
+    if track.is_muted {
+        return 0;
+    }
     // RED sends each payload twice.
     let is_red = Codec::from_mime(&section.mime) == Codec::Red;
     all.bitrate.0 + if is_red { all.payload_bps() } else { 0 }
@@ -222,7 +226,10 @@ fn demand(key: usize, track: &Track, subscription: &Subscription) -> Option<Dema
             quality,
         )
     };
-    let top = choose(subscription.requested()).filter(|_| !track.is_muted)?;
+    let top = choose(subscription.requested())?;
+    if track.is_muted {
+        return None;
+    }
     let layers = usable()
         .take(top + 1)
         .filter(|(_, is_usable)| *is_usable)
@@ -264,7 +271,9 @@ fn apply(
     let own = track.layers_of(track.subscriptions[index].role);
     let subscription = &mut track.subscriptions[index];
     let mut layer = demand.layer();
-    if let Some(layer) = layer.as_mut().filter(|_| budget.bps == u64::MAX) {
+    if let Some(layer) = layer.as_mut()
+        && budget.bps == u64::MAX
+    {
         // Without a limit, a layer that the publisher starts is taken at its first key frame.
         layer.spatial = Quality::High as u8;
     }

@@ -192,9 +192,9 @@ impl Router {
             };
             let wire = &mut Numbering::new(now, kind, &mut self.peers, wire);
             let sent = subscription.retransmit(now, sequence, started_at, bitrate, ring, wire);
-            if let Some((len, estimator)) = sent
-                .filter(|_| kind == Kind::Video)
-                .zip(estimator_of(&mut self.peers, peer))
+            if kind == Kind::Video
+                && let Some(len) = sent
+                && let Some(estimator) = estimator_of(&mut self.peers, peer)
             {
                 estimator.record_repair(now, len);
             }

@@ -221,9 +221,12 @@ impl Router {
                 .get(key)
                 .and_then(|track| track.layers.get(LAYER));
             let is_missing = layer.is_some_and(|layer| layer.stream.is_missing(sequence));
-            let Some((ticks, payload)) = block.filter(|_| is_missing) else {
+            let Some((ticks, payload)) = *block else {
                 continue;
             };
+            if !is_missing {
+                continue;
+            }
             let redundant = Arrival {
                 numbering: SequenceNumber::Wire(sequence),
                 timestamp: arrival.timestamp.wrapping_sub(ticks),
@@ -264,7 +267,9 @@ impl Router {
             self.events.push_back(started(track));
             track.is_started = true;
         }
-        if let Some(level) = arrival.extensions.audio_level.filter(|_| !track.is_muted) {
+        if let Some(level) = arrival.extensions.audio_level
+            && !track.is_muted
+        {
             let duration = match arrival.codec {
                 Codec::Opus => opus::duration(payload),
                 _ => AUDIO_PACKET,

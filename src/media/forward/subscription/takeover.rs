@@ -54,7 +54,11 @@ impl Subscription {
             index: self.last_sent % (1 << 16),
             repair_index: u64::from(self.cold.repair_sequence.saturating_sub(1)),
             timestamp: self.last_timestamp,
-            age_ms: u32::try_from(age).ok().filter(|_| has_sent),
+            age_ms: if has_sent {
+                u32::try_from(age).ok()
+            } else {
+                None
+            },
             picture: self.last_picture,
             tl0: self.last_tl0,
             frame: self.last_frame,

@@ -79,7 +79,10 @@ impl Dtls {
 
     /// Retransmits a flight. In the DTLS client role, rtc-dtls encodes it again.
     pub(super) fn retransmit(&mut self, now: Instant, datagrams: VecDeque<Bytes>) {
-        let Some(active) = self.active.as_mut().filter(|_| !datagrams.is_empty()) else {
+        if datagrams.is_empty() {
+            return;
+        }
+        let Some(active) = &mut self.active else {
             self.transmits.extend(datagrams);
             return;
         };

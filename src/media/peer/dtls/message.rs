@@ -119,7 +119,8 @@ pub(super) fn vector(width: usize, value: &[u8]) -> Vec<u8> {
 
 /// Parses input that consists of exactly one vector.
 pub(super) fn parse_vector(mut input: &[u8], width: usize) -> Option<&[u8]> {
-    take_vector(&mut input, width).filter(|_| input.is_empty())
+    let vector = take_vector(&mut input, width)?;
+    input.is_empty().then_some(vector)
 }
 
 /// Consumes a vector with a length prefix of `width` bytes.

@@ -400,7 +400,7 @@ fn server_prefers_the_gcm_srtp_profile() {
             Profile::Aes128Gcm => 7,
         });
         let agreed = state.srtp_protection_profile();
-        assert_eq!(Some(agreed as u16).filter(|_| profile.is_some()), number);
+        assert_eq!(profile.is_some().then_some(agreed as u16), number);
         assert_eq!(net.server.srtp().is_some(), profile.is_some());
         let Some(profile) = profile else { continue };
 

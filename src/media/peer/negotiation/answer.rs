@@ -65,7 +65,10 @@ impl Offer {
     #[must_use]
     pub fn sections(&self) -> Vec<OfferedSection> {
         let summary = |section: &sdp::Section| {
-            let kind = section.media.kind().filter(|_| is_live(section))?;
+            let kind = section.media.kind()?;
+            if !is_live(section) {
+                return None;
+            }
             let mut codecs = codec::accept(section, kind);
             codecs.retain(|_| MEDIA_PROTOCOLS.contains(&section.protocol.as_str()));
             let opus = codec::select(&codecs, Format::Opus);

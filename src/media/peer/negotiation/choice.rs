@@ -84,7 +84,7 @@ impl Negotiation {
             let asked = preference
                 .as_ref()
                 .map(|preference| preference.mime.as_str());
-            let opus = Some(Format::Opus.mime()).filter(|_| first != Some(Format::Red.mime()));
+            let opus = (first != Some(Format::Red.mime())).then_some(Format::Opus.mime());
             let candidates = [receive.received, asked, receive.agreed, opus];
             let chosen = candidates.into_iter().flatten().find(offers);
             let Some(mime) = chosen.or(first) else {

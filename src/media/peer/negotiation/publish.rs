@@ -283,9 +283,12 @@ impl Negotiation {
             let codec = publication.and_then(|known| known.track.codecs.get(binding.codec));
             // Without simulcast, the SSRC declared in the SDP takes precedence.
             let is_declared = receive.rids.is_empty() && !receive.ssrcs.is_empty();
-            let Some(codec) = codec.filter(|_| !is_declared) else {
+            let Some(codec) = codec else {
                 continue;
             };
+            if is_declared {
+                continue;
+            }
             for layer in codec.layers.iter().filter(|layer| layer.ssrc != 0) {
                 let is_known = receive.learned.iter().any(|(rid, ..)| *rid == layer.rid);
                 if !is_known && receive.has_layer(&layer.rid) {
@@ -351,8 +354,7 @@ impl Negotiation {
     pub(super) fn unbound(&self) -> Vec<Unbound> {
         let mut unbound = Vec::new();
         for publication in self.published.values() {
-            let primary =
-                Some(publication.since).filter(|_| publication.state == BindState::Pending);
+            let primary = (publication.state == BindState::Pending).then_some(publication.since);
             for (codec, since) in [primary, publication.backup_since].into_iter().enumerate() {
                 unbound.extend(since.map(|since| Unbound {
                     since,
@@ -505,7 +507,10 @@ fn bound_sections(sections: &[Section], track: &TrackSid) -> Vec<BoundSection> {
 }
 
 fn bound_section(section: &Section, track: &TrackSid) -> Option<BoundSection> {
-    let receive = section.receive.as_ref().filter(|_| !section.rejected)?;
+    let receive = section.receive.as_ref()?;
+    if section.rejected {
+        return None;
+    }
     let binding = receive
         .binding
         .as_ref()
@@ -661,7 +666,10 @@ fn sized(mut layers: Vec<Layer>, track: &Track, announced: &[Layer]) -> Vec<Laye
 /// Returns the parameters that the RTP router needs to receive on a media section, or `None` if it
 /// carries no published track.
 pub(super) fn receive_section(section: &Section, quirks: Quirks) -> Option<ReceiveSection> {
-    let receive = section.receive.as_ref().filter(|_| !section.rejected)?;
+    let receive = section.receive.as_ref()?;
+    if section.rejected {
+        return None;
+    }
     let binding = receive.binding.as_ref()?;
     let kind = section.media.kind()?;
     // Only video has a backup codec.

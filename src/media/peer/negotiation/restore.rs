@@ -165,7 +165,11 @@ impl Negotiation {
         self.sections.clear();
         for (index, ours) in offer.sections.into_iter().enumerate() {
             let theirs = answer.section(&ours.mid, index);
-            let msid = ours.msid.clone().filter(|_| ours.direction.sends());
+            let msid = if ours.direction.sends() {
+                ours.msid.clone()
+            } else {
+                None
+            };
             self.sections.push(offered_section(ours));
             self.restore_assignment(index, msid, rng);
             if let Some(theirs) = theirs {

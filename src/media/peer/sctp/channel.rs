@@ -84,7 +84,11 @@ impl Outgoing {
         let (State::Open(_), Some((queue, _))) = (self.state, &mut self.lossy) else {
             return Err(SendError::NotOpen);
         };
-        let fragment = Fragment::of(0, &message).filter(|_| self.channel == Channel::DataTrack);
+        let fragment = if self.channel == Channel::DataTrack {
+            Fragment::of(0, &message)
+        } else {
+            None
+        };
         let len = message.len();
         queue.push(now, message, len, fragment);
         self.dropped += queue.take_dropped();

@@ -428,7 +428,10 @@ fn h264(fmtp: &str) -> Option<Format> {
     if id.len() == 7 && id.starts_with("42") {
         return Some(Format::H264(Profile::ConstrainedBaseline));
     }
-    let bits = u32::from_str_radix(id, 16).ok().filter(|_| id.len() == 6)?;
+    let bits = u32::from_str_radix(id, 16).ok()?;
+    if id.len() != 6 {
+        return None;
+    }
     let (profile, constraints) = (bits >> 16, (bits >> 8) & 0xff);
     Some(Format::H264(match profile {
         // Baseline with `constraint_set1_flag` is Constrained Baseline.

@@ -59,9 +59,11 @@ impl PathMonitor {
     pub(super) fn handle_timeout(&mut self, now: Instant, is_connected: bool) -> Option<PathEvent> {
         self.deadline().filter(|at| *at <= now)?;
         self.handshake = Handshake::Ended;
-        self.selected
-            .filter(|_| !is_connected)
-            .map(PathEvent::HandshakeStalled)
+        if is_connected {
+            None
+        } else {
+            self.selected.map(PathEvent::HandshakeStalled)
+        }
     }
 }
 

@@ -178,7 +178,11 @@ impl Call {
             let deadlines = [
                 self.wire.front().map(|(at, ..)| *at),
                 client.checks.then_some(client.next_check),
-                client.dtls.deadline().filter(|_| client.answered),
+                if client.answered {
+                    client.dtls.deadline()
+                } else {
+                    None
+                },
                 client.sctp.as_ref().and_then(|sctp| sctp.deadline()),
                 self.server.deadline(),
             ];

@@ -60,7 +60,9 @@ fn joins() -> impl Strategy<Value = Command> {
         if let Some(create) = &mut join.create {
             create.options.max_participants = max_participants;
         }
-        join.create = join.create.filter(|_| may_create);
+        if !may_create {
+            join.create = None;
+        }
         Command::Join(Box::new(join))
     })
 }
@@ -262,7 +264,9 @@ fn entries() -> impl Strategy<Value = Vec<LoggedCommand>> {
                 command,
                 origin: None,
             };
-            if let Some(earlier) = earlier.filter(|_| again < 2) {
+            if let Some(earlier) = earlier
+                && again < 2
+            {
                 entry.request = entries[earlier].request;
                 entry.command = entries[earlier].command.clone();
             }

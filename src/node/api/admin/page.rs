@@ -58,7 +58,9 @@ impl Pager {
         for (key, entry) in entries {
             bytes += entry.encoded_len();
             let is_full = taken.len() == self.entries_max || bytes > BYTES_MAX;
-            if let Some(last) = last.as_ref().filter(|_| is_full) {
+            if let Some(last) = last.as_ref()
+                && is_full
+            {
                 return (taken, encode(last));
             }
             taken.push(entry);

@@ -106,7 +106,9 @@ impl HttpClient {
                 client = &self.redirected;
             }
             // Only the first host and its subdomains get the signature.
-            token = token.filter(|_| domain(&url).ends_with(&first_domain));
+            if !domain(&url).ends_with(&first_domain) {
+                token = None;
+            }
         }
         Err(PostError::NoResponse(anyhow!("too many redirects")))
     }

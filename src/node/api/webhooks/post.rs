@@ -99,10 +99,11 @@ impl Poster {
                 let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
                 let retry_after = Duration::from_secs(seconds.unwrap_or(0));
                 let outcome = Outcome::of_status(response.status.as_u16(), retry_after);
-                let location = response
-                    .headers
-                    .get(http::header::LOCATION)
-                    .filter(|_| response.status.is_redirection());
+                let location = if response.status.is_redirection() {
+                    response.headers.get(http::header::LOCATION)
+                } else {
+                    None
+                };
                 let to = location.and_then(|to| to.to_str().ok()?.split(['?', '#']).next());
                 (
                     outcome,

@@ -82,7 +82,11 @@ impl Proxy {
         let header = format!("Basic {}", BASE64_STANDARD.encode(pair));
         Some(Self {
             uri: format!("{scheme}://{address}").parse().ok()?,
-            authorization: header.parse().ok().filter(|_| !credentials.is_empty()),
+            authorization: if credentials.is_empty() {
+                None
+            } else {
+                header.parse().ok()
+            },
         })
     }
 }

@@ -246,7 +246,7 @@ impl Rooms {
     ) -> Option<Inbox> {
         let viewer = self.viewer_of(name, identity)?;
         let is_meant = sid.is_none_or(|sid| *sid == viewer.record.sid);
-        viewer.inbox.clone().filter(|_| is_meant)
+        if is_meant { viewer.inbox.clone() } else { None }
     }
 
     /// Returns up to `count` of a room's local viewers in order of sid, starting behind `after`.

@@ -91,7 +91,9 @@ impl PausedBy {
 
     fn set(&mut self, now: Instant, by: NodeId, is_paused: bool) {
         self.nodes.remove(&by);
-        if let Some(backlog) = self.backlog.as_ref().filter(|_| is_paused) {
+        if let Some(backlog) = self.backlog.as_ref()
+            && is_paused
+        {
             self.nodes.insert(by, (now, backlog.stop()));
         }
     }

@@ -45,7 +45,9 @@ impl Rooms {
         let room = change.state.rooms.get(name).map(Arc::as_ref);
         let was_due = local.roster.deadline();
         let recipients = local.roster.handle_event(now, event, room);
-        if let Some(due) = local.roster.deadline().filter(|_| was_due.is_none()) {
+        if let Some(due) = local.roster.deadline()
+            && was_due.is_none()
+        {
             self.batches.push_back((due, name.clone()));
         }
         let deliver = |inbox: &Inbox| {
@@ -72,8 +74,10 @@ impl Rooms {
     /// Returns when [`Self::handle_timeout`] is due.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
+        if self.revision != self.state.revision {
+            return self.audiences.deadline();
+        }
         let batch = self.batches.front().map(|(due, _)| *due);
-        let batch = batch.filter(|_| self.revision == self.state.revision);
         batch.into_iter().chain(self.audiences.deadline()).min()
     }
 

@@ -53,7 +53,7 @@ impl FormerHomes {
 
     /// Records that this node has missed the changes between `before` and `state`.
     pub(super) fn handle_gap(&mut self, now: Instant, before: &State, state: &State) {
-        self.gap_at = Some(now).filter(|_| before.revision != state.revision);
+        self.gap_at = (before.revision != state.revision).then_some(now);
         self.rooms.retain(|name, _| state.rooms.contains_key(name));
     }
 }

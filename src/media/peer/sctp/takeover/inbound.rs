@@ -401,7 +401,7 @@ impl Inbound {
         };
         let number_on = |data: &Data, chunk: &Chunk<'_>| {
             let number = message_sequence(data, chunk);
-            number.filter(|_| data.stream == stream)
+            if data.stream == stream { number } else { None }
         };
         let Some(number) = number_on(data, chunk) else {
             return false;

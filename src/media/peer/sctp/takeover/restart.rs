@@ -118,8 +118,8 @@ impl Sctp {
             return;
         }
         let channels = restart.channels();
-        let previous = self.resumable.take().filter(|_| !channels.is_empty());
-        if let Some(previous) = previous
+        if let Some(previous) = self.resumable.take()
+            && !channels.is_empty()
             && self.resume(now, previous, &channels)
         {
             return;

@@ -147,6 +147,10 @@ impl TsnSearch {
         self.reorder_deadline.take_if(|at| *at <= now)?;
         // Reordered chunks would have arrived by now. If gaps remain, the lowest buffered chunk
         // must be a retransmission.
-        buffered.lowest().filter(|_| buffered.has_gaps())
+        if buffered.has_gaps() {
+            buffered.lowest()
+        } else {
+            None
+        }
     }
 }

@@ -260,7 +260,9 @@ impl AssociationState {
             RE_CONFIG => {
                 for (kind, at, len) in wire::parameters(chunk.bytes, wire::CHUNK_HEADER_LEN) {
                     let request = chunk.u32(at + 4);
-                    if let Some(request) = request.filter(|_| kind == RESET_OUTGOING) {
+                    if let Some(request) = request
+                        && kind == RESET_OUTGOING
+                    {
                         self.next_request = request.wrapping_add(1);
                         let ids = (at + 16..at + len).step_by(2);
                         let ids = ids.filter_map(|at| chunk.u16(at));

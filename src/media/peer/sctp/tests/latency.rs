@@ -20,11 +20,13 @@ fn ages(link: &Link, channel: Channel, frame_bytes: usize, interval_ms: u16) -> 
     let (mut arrived, mut ages) = (HashMap::<u16, usize>::new(), Vec::new());
     for ms in 0..12_000_u16 {
         let now = start + Duration::from_millis(ms.into());
-        for index in (0..packets).filter(|_| ms < 10_000 && ms % interval_ms == 0) {
-            let mut packet = vec![0; frame_bytes / packets];
-            packet[0] = (u8::from(index == 0) << 4) | (u8::from(index + 1 == packets) << 3);
-            packet[6..8].copy_from_slice(&ms.to_be_bytes());
-            net.server.send(now, channel, packet.into()).expect("open");
+        if ms < 10_000 && ms % interval_ms == 0 {
+            for index in 0..packets {
+                let mut packet = vec![0; frame_bytes / packets];
+                packet[0] = (u8::from(index == 0) << 4) | (u8::from(index + 1 == packets) << 3);
+                packet[6..8].copy_from_slice(&ms.to_be_bytes());
+                net.server.send(now, channel, packet.into()).expect("open");
+            }
         }
         while let Some(packet) = net.server.poll_transmit() {
             free_at =

@@ -276,14 +276,16 @@ impl Rooms {
             return;
         }
         let is_of_track = message.channel == Channel::DataTrack;
-        let room = self.state.rooms.get(name).filter(|_| is_of_track);
+        let room = if is_of_track {
+            self.state.rooms.get(name)
+        } else {
+            None
+        };
         let source = room.and_then(|room| message.data_track(room));
         let deliver = |viewer: &Viewer| {
             let handle = || source.and_then(|(from, track)| viewer.record.data_handle(from, track));
-            if let Some(inbox) = viewer
-                .inbox
-                .as_ref()
-                .filter(|_| !is_of_track || handle().is_some())
+            if let Some(inbox) = viewer.inbox.as_ref()
+                && (!is_of_track || handle().is_some())
             {
                 let data = Message::Data(Arc::clone(message), None);
                 self.missed.pass(inbox, message.channel, data);
