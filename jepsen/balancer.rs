@@ -301,7 +301,8 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
         .lock()
         .expect("lock is not poisoned")
         .push(attempt);
-    let (mut responsive, mut power) = (shared.responsive.subscribe(), shared.power.subscribe());
+    let mut responsive = shared.responsive.subscribe();
+    let mut power = shared.power.subscribe();
     let forwarding = async {
         node_side.write_all(&head).await?;
         tokio::io::copy_bidirectional(&mut client_side, &mut node_side).await
@@ -436,7 +437,8 @@ mod tests {
         let line = |target: String| classify(format!("GET {target} HTTP/1.1\r\n").as_bytes());
         assert_eq!(line("/rtc?reconnect=1&sid=x".into()), RequestKind::Resume);
         assert_eq!(line("/rtc?auto_subscribe=1".into()), RequestKind::Join);
-        let (back, new) = (request(true), request(false));
+        let back = request(true);
+        let new = request(false);
         assert_eq!(
             line(format!("/rtc/v1?join_request={back}")),
             RequestKind::Resume

@@ -208,7 +208,8 @@ fn examine(capability: Capability) -> Result<()> {
 
 /// Checks that the emulator forwards packets between two namespaces and drops them on a cut link.
 fn emulator() -> Result<()> {
-    let (one, other) = (TempNamespace::new("b")?, TempNamespace::new("c")?);
+    let one = TempNamespace::new("b")?;
+    let other = TempNamespace::new("c")?;
     let namespaces = [
         (one.0.clone(), vec![Host(1)]),
         (other.0.clone(), vec![Host(2)]),
@@ -219,7 +220,8 @@ fn emulator() -> Result<()> {
         socket.set_read_timeout(Some(Duration::from_millis(500)))?;
         Ok(socket)
     };
-    let (from, to) = (socket(&one, Host(1))?, socket(&other, Host(2))?);
+    let from = socket(&one, Host(1))?;
+    let to = socket(&other, Host(2))?;
     let mut number = 0;
     let mut ping = || {
         number += 1;

@@ -128,7 +128,8 @@ async fn run_plan(
     testbed.place_clients().await?;
     testbed.wait_until_live(MEDIA_TIMEOUT).await?;
     let mut report = Report::new(testbed.quiet(3.0).await?);
-    let (mut rounds, mut violations) = (Vec::new(), Vec::new());
+    let mut rounds = Vec::new();
+    let mut violations = Vec::new();
     for number in 0..options.rounds {
         let history = History::new();
         let (round, found) = round(testbed, disks, options, number, &history).await?;
@@ -320,7 +321,8 @@ impl Writers {
     fn start(testbed: &mut Testbed, hit: &[u64], number: u32, history: &History) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let room = format!("power-{number}");
-        let (mut joiners, mut writers) = (Vec::new(), Vec::new());
+        let mut joiners = Vec::new();
+        let mut writers = Vec::new();
         let counted = testbed.agents[0].identity.clone();
         for id in hit {
             let worker = Worker {
@@ -333,7 +335,8 @@ impl Writers {
             };
             joiners.push(tokio::spawn(worker.clone().join_and_publish()));
             if *id == hit[0] {
-                let (worker, counted) = (worker.clone(), counted.clone());
+                let worker = worker.clone();
+                let counted = counted.clone();
                 writers.push(tokio::task::spawn_blocking(move || {
                     worker.count_up(ROOM, &counted);
                 }));

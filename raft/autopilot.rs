@@ -37,7 +37,8 @@ impl Group {
             let Ok(_one_at_a_time) = core.changing.try_lock() else {
                 continue;
             };
-            let (state, metrics) = (self.state(), core.metrics());
+            let state = self.state();
+            let metrics = core.metrics();
             let config = &metrics.membership_config;
             if config.log_id() != metrics.committed_membership_config.log_id() {
                 continue;
@@ -73,7 +74,8 @@ impl Group {
                 core.commit(change, false).await
             }
             MembershipChange::RemoveRecord(node) => {
-                let (request, command) = (RequestId(rand::random()), Command::RemoveNode { node });
+                let request = RequestId(rand::random());
+                let command = Command::RemoveNode { node };
                 match self.propose_in_term(term, request, command).await {
                     Ok(_) => ChangeOutcome::Done,
                     Err(error) => ChangeOutcome::Busy(error.to_string()),

@@ -32,7 +32,8 @@ impl Clock {
     /// the wall clock, so a clock jump cannot expire a room or a token revocation.
     #[must_use]
     pub fn steady(&self) -> UnixMillis {
-        let (now, wall) = (Instant::now(), wall());
+        let now = Instant::now();
+        let wall = wall();
         let mut steady = self
             .steady
             .lock()
@@ -101,7 +102,8 @@ mod tests {
     /// Simulates a wall clock that is off by `jump` seconds for two seconds. Returns the slewed
     /// clock's error in milliseconds, sampled once per second.
     fn errors_ms(jump: i64) -> Vec<i64> {
-        let (start, epoch) = (Instant::now(), 1_000_000_000);
+        let start = Instant::now();
+        let epoch = 1_000_000_000;
         let mut steady = SlewedClock {
             at: start,
             reading: Duration::from_secs(epoch),

@@ -263,8 +263,10 @@ mod tests {
             routes: routes.clone(),
             lane: if is_direct { Lane::Ping } else { Lane::Mesh },
         };
-        let (usual, direct) = (connector(false), connector(true));
-        let (mut connection, mut ping) = (connect(&usual).await, connect(&direct).await);
+        let usual = connector(false);
+        let direct = connector(true);
+        let mut connection = connect(&usual).await;
+        let mut ping = connect(&direct).await;
         assert_eq!(read(&mut connection).await.expect("direct"), 1);
         assert_eq!(read(&mut ping).await.expect("direct"), 1);
 

@@ -147,7 +147,8 @@ impl Group {
         let pending = Arc::new(Pending::default());
         let progress = Arc::new(Progress::default());
         let (log, snapshots) = {
-            let (opened, name) = (storage.clone(), Arc::clone(&name));
+            let opened = storage.clone();
+            let name = Arc::clone(&name);
             let group = blocking(&storage, move || opened.group::<TypeConfig>(&name));
             group
                 .await

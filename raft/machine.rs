@@ -332,7 +332,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (at, state) = (self.at, self.state.clone());
+        let at = self.at;
+        let state = self.state.clone();
         let data = self
             .snapshots
             .run_blocking(move || Ok(encode(at, &state)))

@@ -154,8 +154,10 @@ impl Group {
     /// As [`Group::read`].
     pub async fn image(&self) -> Result<Image, ReadError> {
         self.read().await?;
-        let (applied, metrics) = (self.applied(), self.core.metrics());
-        let (cluster, generation) = (self.cluster_id(), self.core.generation.get());
+        let applied = self.applied();
+        let metrics = self.core.metrics();
+        let cluster = self.cluster_id();
+        let generation = self.core.generation.get();
         let group = (cluster.unwrap_or_default(), generation);
         let members = &metrics.membership_config;
         Ok(Image::new(group, metrics.current_term, applied, members))
@@ -258,17 +260,20 @@ impl Image {
         seeds.extend(origin.members.values().map(|one| one.address.clone()));
         let answers = inspect(config, channels, seeds).await;
         if let Some((address, reason)) = refusal(&answers) {
-            let (address, reason) = (address.to_owned(), reason.to_owned());
+            let address = address.to_owned();
+            let reason = reason.to_owned();
             return Err(Objection::Refused { address, reason });
         }
         let peers = || responses(&answers);
         if let Some(other) = peers().find(|peer| peer.cluster != origin.cluster) {
-            let (found, own) = (other.cluster.clone(), origin.cluster.clone());
+            let found = other.cluster.clone();
+            let own = origin.cluster.clone();
             let node = NodeId(other.node);
             return Err(Objection::OtherCluster { node, found, own });
         }
         if let Some(leader) = peers().find(|peer| peer.confirmation.is_some()) {
-            let (node, address) = (NodeId(leader.node), leader.leader_address.clone());
+            let node = NodeId(leader.node);
+            let address = leader.leader_address.clone();
             return Err(Objection::Quorum { node, address });
         }
         let runs = |id: &&NodeId| {
@@ -296,7 +301,9 @@ impl Image {
     /// # Errors
     /// The directory cannot be written.
     pub async fn install(&self, config: &GroupConfig) -> Result<(), StartError> {
-        let (origin, node, now) = (&self.origin, config.node, config.clock.now().0);
+        let origin = &self.origin;
+        let node = config.node;
+        let now = config.clock.now().0;
         let storage = open(&config.data, node, Some(origin.cluster.clone()))?;
         // The clock orders two recoveries from the same backup.
         Generation::load(&storage)?.set(now.max(origin.generation + 1))?;
@@ -315,7 +322,9 @@ impl Image {
         state.revision = state.revision.max(Revision(now * REVISIONS_PER_MS));
         state.regions.changed = state.revision;
         let (mut log, snapshots) = storage.group::<TypeConfig>(&config.id.name())?;
-        let (history, pending, progress) = (History::new().into(), Arc::default(), Arc::default());
+        let history = History::new().into();
+        let pending = Arc::default();
+        let progress = Arc::default();
         let mut machine = Machine::new(history, pending, progress, snapshots, storage.clone());
         let written = async {
             log.save_vote(&Vote::new(term, node)).await?;

@@ -35,7 +35,8 @@ struct Interval {
 
 impl Interval {
     fn new(config: &GroupConfig, now: Instant) -> Self {
-        let (configured, doubled) = (config.heartbeat, config.heartbeat * 2);
+        let configured = config.heartbeat;
+        let doubled = config.heartbeat * 2;
         let has_room = doubled * STEADY_HEARTBEATS_PER_LEASE <= config.election.1;
         Self {
             configured,

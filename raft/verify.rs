@@ -140,7 +140,8 @@ impl Group {
     /// Returns the cluster addresses of the other members.
     #[must_use]
     pub fn peer_addresses(&self) -> Vec<String> {
-        let (core, metrics) = (&self.core, self.core.metrics());
+        let core = &self.core;
+        let metrics = self.core.metrics();
         let members = metrics.membership_config.nodes();
         let others = members.filter(|(id, _)| **id != core.config.node);
         (others.map(|(id, member)| core.network.addresses.of(*id, member))).collect()
@@ -151,7 +152,8 @@ impl Group {
         let core = &self.core;
         addresses.extend(self.peer_addresses());
         let answers = inspect(&core.config, &core.network.channels, addresses).await;
-        let (cluster, generation) = (self.cluster_id(), core.generation.get());
+        let cluster = self.cluster_id();
+        let generation = core.generation.get();
         let mut acknowledged = 0;
         for peer in responses(&answers).filter(|one| Some(&one.cluster) == cluster.as_ref()) {
             if peer.generation > generation {

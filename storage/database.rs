@@ -161,7 +161,8 @@ impl Database {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         for (key, record) in writes {
             let written = self.tree.put(key, record);
             written.map_err(|error| sled_failed("write", &error))?;
@@ -169,7 +170,8 @@ impl Database {
             bytes += key.len() + record.map_or(0, <[u8]>::len);
             if bytes >= BATCH_BYTES || count == BATCH_WRITES {
                 self.commit()?;
-                (bytes, count) = (0, 0);
+                bytes = 0;
+                count = 0;
             }
         }
         if count > 0 {

@@ -229,7 +229,8 @@ pub enum StoreError {
 
 impl StoreError {
     pub(crate) fn file(what: impl fmt::Display, error: &io::Error) -> Self {
-        let (what, reason) = (what.to_string(), error.to_string());
+        let what = what.to_string();
+        let reason = error.to_string();
         if is_resource_exhausted(error) {
             return Self::ResourceExhausted { what, reason };
         }

@@ -177,7 +177,8 @@ impl Journal {
             })?;
             before = Some(record);
         }
-        let (current, checkpointed) = (newest.file, newest.checkpointed);
+        let current = newest.file;
+        let checkpointed = newest.checkpointed;
         let mut files = Vec::new();
         for (index, bytes) in contents.iter().enumerate() {
             let mine = || found.iter().filter(|(_, record)| record.file == index);

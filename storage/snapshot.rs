@@ -95,7 +95,8 @@ impl SnapshotStore {
         current: Option<Pointer>,
     ) -> Result<Self, OpenError> {
         let layout = &guard.inner.layout;
-        let (disk, folder) = (&layout.disk, layout.snapshots());
+        let disk = &layout.disk;
+        let folder = layout.snapshots();
         if !disk.exists(&folder) {
             let made = disk.create_folder(&folder);
             made.map_err(failed("cannot create", &folder))?;

@@ -609,10 +609,8 @@ fn run_in(namespace: Option<&str>, program: &Path, arguments: &[&str]) -> Result
         }
     };
     let done = command.args(arguments).stdin(Stdio::null()).output()?;
-    let (out, err) = (
-        String::from_utf8_lossy(&done.stdout),
-        String::from_utf8_lossy(&done.stderr),
-    );
+    let out = String::from_utf8_lossy(&done.stdout);
+    let err = String::from_utf8_lossy(&done.stderr);
     // The JSON status of an unhealthy region is an answer too, unless the node has no log yet.
     let is_status = matches!(done.status.code(), Some(2 | 3)) && out.contains("\"cluster\"");
     ensure!(

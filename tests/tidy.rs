@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 mod docs;
 #[path = "tidy/imports.rs"]
 mod imports;
+#[path = "tidy/style.rs"]
+mod style;
 #[path = "tidy/words.rs"]
 mod words;
 

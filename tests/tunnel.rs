@@ -114,8 +114,8 @@ impl Tunnel {
     /// Returns a virtual UDP socket. Its first send opens the tunnel, and all later datagrams go to
     /// that first destination.
     pub(crate) fn socket(self, local: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
-        let ((outgoing, to_send), (received, incoming)) =
-            (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
+        let (outgoing, to_send) = mpsc::channel(QUEUE);
+        let (received, incoming) = mpsc::channel(QUEUE);
         tokio::spawn(self.carry(to_send, received));
         Arc::new(TunnelSocket {
             local,
@@ -304,7 +304,9 @@ impl AsyncUdpSocket for TunnelSocket {
             return Poll::Pending;
         };
         buffers[0][..datagram.len()].copy_from_slice(&datagram);
-        (meta[0].addr, meta[0].len, meta[0].stride) = (from, datagram.len(), datagram.len());
+        meta[0].addr = from;
+        meta[0].len = datagram.len();
+        meta[0].stride = datagram.len();
         Poll::Ready(Ok(1))
     }
 }

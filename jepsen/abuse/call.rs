@@ -67,11 +67,9 @@ impl Caller {
             observations: Arc::default(),
         };
         let (ready, is_ready) = std::sync::mpsc::channel();
-        let (url, identity, observations) = (
-            url.to_owned(),
-            caller.identity.clone(),
-            caller.observations.clone(),
-        );
+        let url = url.to_owned();
+        let identity = caller.identity.clone();
+        let observations = caller.observations.clone();
         std::thread::Builder::new()
             .name(identity.clone())
             .spawn(move || {

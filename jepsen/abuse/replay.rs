@@ -88,7 +88,8 @@ async fn record(config: &Path, node: SocketAddr) -> Result<(Vec<u8>, Vec<u8>)> {
 
 /// Copies until either end closes, and returns the bytes.
 async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> Vec<u8> {
-    let (mut all, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut all = Vec::new();
+    let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = from.read(&mut buffer).await
         && to.write_all(&buffer[..count]).await.is_ok()
     {

@@ -21,7 +21,8 @@ impl MemorySampler {
     pub(super) fn of(pids: Vec<u32>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::new(Mutex::new(BTreeMap::new()));
-        let (stopped, into) = (stop.clone(), seen.clone());
+        let stopped = stop.clone();
+        let into = seen.clone();
         std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 for pid in &pids {

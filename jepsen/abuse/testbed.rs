@@ -145,7 +145,8 @@ impl Testbed {
         };
         let mut attacker = Attacker::start(&config)?;
         let begin = Instant::now();
-        let (mut snapshots, mut snapshot_at) = (0, time / 3);
+        let mut snapshots = 0;
+        let mut snapshot_at = time / 3;
         loop {
             if attacker.process.try_wait()?.is_some() {
                 let mut summary = attacker.report()?;
@@ -458,7 +459,8 @@ impl Newcomers {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
-            let (mut joined, mut refused) = (Vec::new(), Vec::new());
+            let mut joined = Vec::new();
+            let mut refused = Vec::new();
             for (number, url) in (first..).zip(urls.iter().cycle()) {
                 match newcomer(number, url) {
                     Ok(took) => joined.push(took),
@@ -504,7 +506,8 @@ impl Attacker {
     /// Waits for the attacker to exit and returns its summary.
     fn report(&mut self) -> Result<Vec<String>> {
         let status = self.process.wait()?;
-        let (mut printed, mut error_output) = (String::new(), String::new());
+        let mut printed = String::new();
+        let mut error_output = String::new();
         if let Some(output) = &mut self.process.stdout {
             output.read_to_string(&mut printed)?;
         }

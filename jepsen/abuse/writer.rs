@@ -151,7 +151,8 @@ impl WriteResults {
             let found = found.and_then(|room| room["metadata"].as_str());
             let found = found.and_then(|value| value.parse().ok()).unwrap_or(0);
             (!register.allows(found)).then(|| {
-                let (name, last) = (&register.name, register.acknowledged);
+                let name = &register.name;
+                let last = register.acknowledged;
                 format!("write {last} of {name} is lost at {url}, which shows {found}")
             })
         });

@@ -27,9 +27,11 @@ pub(crate) struct LastDelivered {
 fn cut_between(cuts: &[(u64, u64)], from: u64, to: u64) -> u64 {
     let mut sorted = cuts.to_vec();
     sorted.sort_unstable();
-    let (mut total, mut counted) = (0, from);
+    let mut total = 0;
+    let mut counted = from;
     for (began, over) in sorted {
-        let (began, over) = (began.max(counted), over.min(to));
+        let began = began.max(counted);
+        let over = over.min(to);
         if began < over {
             total += over - began;
             counted = over;

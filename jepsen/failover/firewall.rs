@@ -31,7 +31,8 @@ impl MediaPath {
             Self::TurnTcp => turn["tcp_port"] = json!(443),
             Self::TurnTls => turn["tls_port"] = json!(443),
         }
-        let (mut hosts, mut names) = ("127.0.0.1 localhost\n".to_owned(), Vec::new());
+        let mut hosts = "127.0.0.1 localhost\n".to_owned();
+        let mut names = Vec::new();
         for (id, spec) in (1..).zip(specs) {
             let name = format!("node{id}.test");
             // Also list the name with a trailing dot, because Chromium resolves that form first.

@@ -338,7 +338,9 @@ impl Testbed {
         let publishers: Vec<_> = (0..self.agents.len())
             .map(|index| self.publishers(index))
             .collect();
-        let (balancer, homes, pause_ms) = (&self.balancer, &self.homes, self.client_mix.pause_ms);
+        let balancer = &self.balancer;
+        let homes = &self.homes;
+        let pause_ms = self.client_mix.pause_ms;
         let joining = self
             .agents
             .iter_mut()

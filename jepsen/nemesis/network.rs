@@ -113,7 +113,8 @@ fn affected_links(
         }
         FaultClass::Bridge => {
             let side = (ring.len() - 1) / 2;
-            let (left, right) = (&ring[1..=side], &ring[side + 1..]);
+            let left = &ring[1..=side];
+            let right = &ring[side + 1..];
             let description = format!("{left:?} - {target} - {right:?}");
             (between(&host(left), &host(right)), Vec::new(), description)
         }

@@ -108,7 +108,8 @@ fn controllers_at(root: &Path) -> Result<Controllers> {
         );
         return Ok(Controllers::V2(root.to_owned()));
     }
-    let (cpu, memory) = (root.join("cpu"), root.join("memory"));
+    let cpu = root.join("cpu");
+    let memory = root.join("memory");
     if cpu.join("tasks").exists() {
         ensure!(memory.join("tasks").exists(), "no memory controller");
         return Ok(Controllers::V1 { cpu, memory });

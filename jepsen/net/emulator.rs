@@ -164,7 +164,8 @@ impl Emulator {
             counters: Counters::default(),
             tap: Mutex::new(None),
         });
-        let (own, namespaces) = (shared.clone(), namespaces.to_vec());
+        let own = shared.clone();
+        let namespaces = namespaces.to_vec();
         let (started, has_started) = sync_channel(1);
         // Open the devices on the new thread, because opening switches the thread's namespace.
         let thread = std::thread::Builder::new()

@@ -125,7 +125,9 @@ mod tests {
 
     #[test]
     fn overlapping_impairments_combine_and_are_removed_independently() {
-        let (a, b, c) = (Host(1), Host(2), Host(3));
+        let a = Host(1);
+        let b = Host(2);
+        let c = Host(3);
         let mut effects = Effects::default();
         let delay = Impairment {
             delay_ns: 50,

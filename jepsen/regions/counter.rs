@@ -34,7 +34,8 @@ impl CounterWriter {
         let room = format!("counter-{round}");
         block_in_place(|| call(url, "CreateRoom", &room, &json!({ "name": room })))?;
         let _alive = Arc::new(());
-        let (api, alive) = (Api::new(url), Arc::downgrade(&_alive));
+        let api = Api::new(url);
+        let alive = Arc::downgrade(&_alive);
         let writer = spawn_blocking(move || {
             let mut writes = Vec::new();
             for number in (1_u64..).take_while(|_| alive.strong_count() > 0) {

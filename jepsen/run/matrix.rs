@@ -130,7 +130,8 @@ impl Options {
             return 0;
         };
         let count = u32::try_from(eligible.len()).unwrap_or(1);
-        let (even, rest) = (all / count, all % count);
+        let even = all / count;
+        let rest = all % count;
         let share = even + u32::from(index < rest as usize);
         let fewer = match class {
             Some(FaultClass::RollingRestart) => even / 2,

@@ -92,7 +92,9 @@ impl Workload {
         plan: &Plan,
     ) -> Result<Self> {
         let before = resource_usage(world)?;
-        let (context, seed, urls) = (WorkerContext::new(history.clone()), plan.seed, world.urls());
+        let context = WorkerContext::new(history.clone());
+        let seed = plan.seed;
+        let urls = world.urls();
         let tap = world.control.tap();
         let wire = std::thread::Builder::new()
             .name("wire".to_owned())
@@ -187,7 +189,8 @@ impl Workload {
         let unread = unread.filter(|(_, one)| !one.is_all_read());
         let unread = unread
             .map(|(from, one)| {
-                let (to, description) = (stream::reader_of(from, world.count()), one.describe());
+                let to = stream::reader_of(from, world.count());
+                let description = one.describe();
                 format!("{from} to {to}: {description}")
             })
             .collect();
@@ -216,7 +219,8 @@ impl Workload {
             probes.push(probe.join().map_err(|_| anyhow!("a probe panicked"))??);
         }
         let (after, left) = wait_until_empty(world)?;
-        let (mut feeds, mut served) = (Vec::new(), Vec::new());
+        let mut feeds = Vec::new();
+        let mut served = Vec::new();
         for watcher in self.watchers {
             let (feed, homes) = watcher.end()?;
             feeds.push(feed);

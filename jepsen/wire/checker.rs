@@ -413,7 +413,9 @@ impl WireChecker {
     fn inherit_keys(&mut self, datagram: &Datagram, stream: Stream, generation: Generation) {
         self.findings.continued += 1;
         if self.findings.inherited_keys.len() < LISTED_MAX {
-            let (at, from, client) = (datagram.at, datagram.from, datagram.to);
+            let at = datagram.at;
+            let from = datagram.from;
+            let client = datagram.to;
             let description = format!(
                 "{at:.3} {from} -> {client}: {stream:?} of key {}",
                 generation.0
@@ -454,7 +456,8 @@ impl WireChecker {
 
     /// Records the node that sent `datagram` as the home of the receiving client.
     fn set_home(&mut self, datagram: &Datagram) {
-        let (client, node) = (*datagram.to.ip(), datagram.mac);
+        let client = *datagram.to.ip();
+        let node = datagram.mac;
         let since = self.datagrams;
         let home = Home { node, since };
         match self.homes.entry(client) {

@@ -27,7 +27,8 @@ impl fmt::Display for Datagram {
     /// Formats time, source, last MAC byte, destination and packet kind.
     fn fmt(&self, line: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { at, from, to, .. } = self;
-        let (interface, kind) = (self.mac.0[5], self.classify());
+        let interface = self.mac.0[5];
+        let kind = self.classify();
         write!(line, "{at:.3} {from} ({interface}) -> {to} {kind:?}")
     }
 }

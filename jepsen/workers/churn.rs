@@ -134,7 +134,8 @@ impl Worker {
 
     async fn is_gone(&self, identity: &str) -> bool {
         let urls: Vec<String> = self.urls.iter().map(|(_, url)| url.clone()).collect();
-        let (room, identity) = (self.room.clone(), identity.to_owned());
+        let room = self.room.clone();
+        let identity = identity.to_owned();
         let own = usize::try_from(self.node).unwrap_or(1) - 1;
         let polling = tokio::task::spawn_blocking(move || {
             let deadline = std::time::Instant::now() + LEAVE_TIMEOUT;

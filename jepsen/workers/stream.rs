@@ -209,7 +209,9 @@ impl ProbeConfig {
 /// Runs the test publisher, rejoining whenever its session is lost. Returns the numbers of resumes
 /// and rejoins.
 async fn publish(config: Arc<ProbeConfig>, current: watch::Sender<Session>) -> (u64, u64) {
-    let (mut count, mut resumes, mut joined) = (0, 0, 0);
+    let mut count = 0;
+    let mut resumes = 0;
+    let mut joined = 0;
     while !config.context.is_released() {
         let connected = config.connect("publisher", count).await;
         count += 1;
@@ -253,7 +255,8 @@ async fn send_media(config: Arc<ProbeConfig>, session: watch::Receiver<Session>)
         let Some(session) = session.borrow().clone() else {
             continue;
         };
-        let (number, now) = (times.len() as u64, history.now());
+        let number = times.len() as u64;
+        let now = history.now();
         times.push(now);
         let timestamp = (now / 1_000_000 * UNITS_PER_MS) as u32;
         let payload = payload(config.number, number, now);
@@ -365,7 +368,8 @@ struct Record {
 async fn receive(config: Arc<ProbeConfig>) -> Record {
     let history = config.context.history.clone();
     let mut record = Record::default();
-    let (mut count, mut joined) = (0, 0_u64);
+    let mut count = 0;
+    let mut joined = 0_u64;
     while !config.context.is_released() {
         // A room's first participant is never a viewer.
         if config.has_viewer && config.progress.sent.load(Ordering::Relaxed) == 0 {
@@ -467,7 +471,8 @@ fn expected_deliveries(
     sessions: &[ReaderSession],
     published: SentMessages,
 ) -> Vec<Received> {
-    let (bounds, sent): (_, Arc<[u64]>) = (&published.bounds, published.times.into());
+    let bounds = &published.bounds;
+    let sent: Arc<[u64]> = published.times.into();
     let due = config.progress.due.load(Ordering::Relaxed);
     let mut all = Vec::new();
     for (at, session) in sessions.iter().enumerate() {

@@ -27,7 +27,9 @@ pub(crate) fn start(context: &WorkerContext, node: &Node) -> Result<Watcher> {
     arguments.extend(["--json".to_owned(), "watch".to_owned()]);
     // The reader thread and `Watcher::end` share the child process.
     let process = Arc::new(Mutex::new(None));
-    let (own, context, id) = (process.clone(), context.clone(), node.id);
+    let own = process.clone();
+    let context = context.clone();
+    let id = node.id;
     let thread = std::thread::Builder::new()
         .name(format!("watch-{id}"))
         .spawn(move || {

@@ -82,7 +82,8 @@ unsafe impl GlobalAlloc for Allocator {
 pub(crate) fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
-        let (yes, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+        let yes: libc::c_ulong = 1;
+        let unused: libc::c_ulong = 0;
         // SAFETY: this `prctl` call takes no pointers and only changes the page size policy.
         unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
     }

@@ -320,7 +320,8 @@ struct Ports {
 
 impl Ports {
     fn choose(args: &DemoArgs) -> anyhow::Result<Self> {
-        let (shared, nodes) = (args.port, args.nodes());
+        let shared = args.port;
+        let nodes = args.nodes();
         let delayed = if args.has_regions() { nodes } else { 0 };
         std::net::TcpListener::bind(("127.0.0.1", shared)).with_context(|| {
             format!("port {shared} is in use: stop what listens there, or give another --port")

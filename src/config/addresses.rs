@@ -54,7 +54,8 @@ struct Filter<T> {
 
 impl<T> Default for Filter<T> {
     fn default() -> Self {
-        let (includes, excludes) = (Vec::new(), Vec::new());
+        let includes = Vec::new();
+        let excludes = Vec::new();
         Self { includes, excludes }
     }
 }
@@ -93,7 +94,8 @@ impl AddressConfig {
     /// Also returns the UDP ports of media. As in LiveKit, a port range overrides `rtc.udp_port`,
     /// unless that port is inside the range.
     pub(crate) fn new(AddressFile { rtc }: AddressFile) -> Result<(Self, PortRange), ConfigError> {
-        let (first, last) = (rtc.port_range_start, rtc.port_range_end);
+        let first = rtc.port_range_start;
+        let last = rtc.port_range_end;
         if (first == 0) != (last == 0) || first > last {
             let reason = "needs rtc.port_range_end, which must not be lower; set both or neither";
             return Err(ConfigError::value("rtc.port_range_start", reason));

@@ -317,8 +317,8 @@ impl Config {
         let enabled_codecs = codecs::enabled(deserialize_tree(root.clone())?, &mut ignored);
         let (addresses, udp) = AddressConfig::new(deserialize_tree(root.clone())?)?;
         let remote_redis = discovery::remote_redis(&root);
-        let (file, services): (File, _) =
-            (deserialize_tree(root.clone())?, deserialize_tree(root)?);
+        let file: File = deserialize_tree(root.clone())?;
+        let services = deserialize_tree(root)?;
         let mut keys = parse_keys(&file.keys)?;
         if let Some(path) = &file.key_file {
             let tree = parse_yaml(&path.display().to_string(), &read(path)?)?;

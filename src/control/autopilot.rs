@@ -129,7 +129,8 @@ impl Autopilot {
         membership: &Membership,
         state: &'a State,
     ) -> Member<'a> {
-        let (replication, record) = (membership.members[&id], state.nodes.get(&id));
+        let replication = membership.members[&id];
+        let record = state.nodes.get(&id);
         let history = self.members.entry(id).or_insert(History {
             heard_at: now,
             healthy_since: None,

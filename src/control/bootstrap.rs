@@ -125,13 +125,16 @@ impl Announcement {
                 return Err(Conflict::Duplicate(one.node));
             }
             if one.expect != self.expect {
-                let (own, node, theirs) = (self.expect, one.node, one.expect);
+                let own = self.expect;
+                let node = one.node;
+                let theirs = one.expect;
                 return Err(Conflict::Expect { own, node, theirs });
             }
         }
         let answered: BTreeSet<_> = answers().map(|one| one.node).collect();
         self.found.extend(&answered);
-        let (expect, found) = (self.expect, self.found.len());
+        let expect = self.expect;
+        let found = self.found.len();
         let mut others = answers().filter(|one| one.node != self.node);
         let obstacle = if replies.contains(&None) || answered != self.found {
             Obstacle::Silent

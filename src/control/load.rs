@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn byte_limit_applies_to_the_average_of_ten_seconds() {
-        let (start, mut limiter) = (Instant::now(), LoadLimiter::new(0, 100));
+        let start = Instant::now();
+        let mut limiter = LoadLimiter::new(0, 100);
         for (second, bytes, is_reached) in [
             (0, 0, false),
             (5, 499, false),

@@ -112,7 +112,8 @@ impl Mirror {
                 known: self.revision,
             });
         }
-        (self.revision, self.changed) = (batch.revision, batch.changed);
+        self.revision = batch.revision;
+        self.changed = batch.changed;
         for key in batch.withdrawn {
             self.records.remove(&key);
             self.pending.insert(key);
@@ -180,7 +181,9 @@ impl Mirror {
     /// time.
     pub fn next_import(&mut self, at: UnixMillis, state: &State) -> Option<Import> {
         let mut trial = state.clone();
-        let (mut records, mut withdrawn, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut withdrawn = Vec::new();
+        let mut bytes = 0;
         while bytes < IMPORT_BYTES
             && let Some(key) = self.pending.pop_first()
         {
@@ -221,10 +224,8 @@ impl Mirror {
     fn is_in_deleted_room(&self, state: &State, key: &Key) -> bool {
         if let Key::Dispatch(room, _) | Key::Webhooks(room) = key {
             // A different sid means that one region still has an earlier room of the same name.
-            let (header, own) = (
-                self.records.get(&Key::Room(room.clone())),
-                state.rooms.get(room),
-            );
+            let header = self.records.get(&Key::Room(room.clone()));
+            let own = state.rooms.get(room);
             return !matches!((header, own), (Some(Record::Room(header)), Some(own)) if header.sid == own.sid);
         }
         let Key::Participant(room, _) = key else {

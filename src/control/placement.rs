@@ -108,7 +108,8 @@ pub fn candidates(
     colocate_up_to: u32,
     is_reachable: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
-    let (room, joining) = (state.rooms.get(arrival.room), arrival.resumes.is_none());
+    let room = state.rooms.get(arrival.room);
+    let joining = arrival.resumes.is_none();
     let colocates = colocate_up_to > 0
         && room.is_none_or(|room| is_small(state, room, joining.into(), colocate_up_to));
     if !colocates && !joining {
@@ -183,7 +184,8 @@ mod tests {
 
     /// Returns the first choice of each node from 2 to 5.
     fn choices(state: &State, room: &str, resumes: Option<&str>, up_to: u32) -> [u64; 4] {
-        let (room, resumes) = (room.into(), resumes.map(Identity::from));
+        let room = room.into();
+        let resumes = resumes.map(Identity::from);
         [2, 3, 4, 5].map(|id| {
             let arrival = Arrival {
                 node: NodeId(id),
@@ -246,7 +248,8 @@ mod tests {
 
     #[test]
     fn all_nodes_choose_the_same_node_for_a_new_room_and_rooms_spread() {
-        let (state, mut counts) = (region(&[]), [0; 6]);
+        let state = region(&[]);
+        let mut counts = [0; 6];
         for number in 0..500 {
             let chosen = choices(&state, &format!("room {number}"), None, 16);
             assert_eq!(chosen, [chosen[0]; 4]);

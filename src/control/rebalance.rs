@@ -135,7 +135,8 @@ impl Plan {
         self.requested
             .retain(|_, at| now.saturating_duration_since(*at) < RETRY_INTERVAL);
         let node = self.node;
-        let (mut moved, mut stayed) = (0, 0);
+        let mut moved = 0;
+        let mut stayed = 0;
         self.moving.retain(|one, at| {
             let room = state.rooms.get(&one.room);
             let present = room.and_then(|room| room.participants.get(&one.identity));
@@ -160,7 +161,8 @@ impl Plan {
             );
             self.paused_until = Some(now + RETRY_INTERVAL);
         }
-        (self.moved, self.stayed) = (0, 0);
+        self.moved = 0;
+        self.stayed = 0;
     }
 
     /// Returns how many more participants this node serves than the average node of its region.
@@ -176,7 +178,8 @@ impl Plan {
         if nodes.len() < 2 || !nodes.contains(&self.node) {
             return None;
         }
-        let (mut all, mut here) = (0u64, 0u64);
+        let mut all = 0u64;
+        let mut here = 0u64;
         for (home, count) in state.rooms.values().flat_map(|room| &room.homes) {
             if nodes.contains(home) {
                 all += u64::from(*count);

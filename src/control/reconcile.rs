@@ -109,7 +109,8 @@ impl Reconciler {
     /// Returns the media engine commands that the events of a committed change require.
     pub fn change(&mut self, events: &[Event], state: &State) -> Vec<ReconcileAction> {
         let mut actions = Vec::new();
-        let (mut rooms, mut of_nodes) = (BTreeSet::new(), BTreeSet::new());
+        let mut rooms = BTreeSet::new();
+        let mut of_nodes = BTreeSet::new();
         if events.iter().any(Event::is_node_event) {
             self.links(state, &mut actions);
             of_nodes = self.rooms_of_changed_nodes(state);
@@ -175,7 +176,8 @@ impl Reconciler {
     /// Stores the node table of `state`, and returns the previous one.
     fn record_nodes(&mut self, state: &State) -> State {
         let mut nodes = State::default();
-        (nodes.nodes, nodes.regions.nodes) = (state.nodes.clone(), state.regions.nodes.clone());
+        nodes.nodes = state.nodes.clone();
+        nodes.regions.nodes = state.regions.nodes.clone();
         std::mem::replace(&mut self.nodes, nodes)
     }
 
@@ -185,7 +187,8 @@ impl Reconciler {
         let before = self.record_nodes(state);
         let own = changes(&before.nodes, &state.nodes);
         let changed = own.chain(changes(&before.regions.nodes, &state.regions.nodes));
-        let (mut regions, mut resized) = (BTreeSet::new(), Vec::new());
+        let mut regions = BTreeSet::new();
+        let mut resized = Vec::new();
         for (id, old, new) in changed {
             let [was, is] = [old, new].map(|node| node.map(|node| node.relay_addresses.len()));
             if was.zip(is).is_some_and(|(was, is)| was != is) {
@@ -308,10 +311,8 @@ impl Reconciler {
 
     fn room(&mut self, name: &RoomName, state: &State, actions: &mut Vec<ReconcileAction>) {
         let desired = self.desired(name, state);
-        let (applied, nothing) = (
-            self.rooms.remove(name).unwrap_or_default(),
-            ShardRelays::default(),
-        );
+        let applied = self.rooms.remove(name).unwrap_or_default();
+        let nothing = ShardRelays::default();
         for shard in applied
             .keys()
             .chain(desired.keys())
@@ -437,7 +438,8 @@ impl Reconciler {
                 continue;
             }
             for shard in needed.into_iter().filter(|shard| *shard != source) {
-                let (from, to) = (sibling(source as u16), sibling(shard as u16));
+                let from = sibling(source as u16);
+                let to = sibling(shard as u16);
                 desired
                     .entry(source)
                     .or_default()

@@ -185,7 +185,8 @@ mod tests {
 
     #[test]
     fn takeover_needs_a_new_dtls_handshake_if_the_checkpoint_predates_a_participant_rejoin() {
-        let (later, stored) = (1 << 62, [checkpoint(5, 1)]);
+        let later = 1 << 62;
+        let stored = [checkpoint(5, 1)];
         assert!(Epoch(later).term() > Epoch(5).term());
         assert_eq!(resume(later, &stored), (Mode::Handshake, None));
         let rejoin = choose_mode(Epoch(later), Trigger::Rejoin, &stored);

@@ -227,7 +227,8 @@ impl Delivery {
         let mut due = Due::At(now);
         match (outcome, self.pending.get_mut(&number)) {
             (Outcome::Delivered, event) => {
-                (self.consecutive_failures, self.throttled_until) = (0, None);
+                self.consecutive_failures = 0;
+                self.throttled_until = None;
                 queue.last_delivered = queue.last_delivered.max(Some(number));
                 self.successes.all += 1;
                 if event.is_some_and(|event| event.successes.is_some()) {
@@ -237,8 +238,10 @@ impl Delivery {
             }
             (Outcome::Refused, _) | (_, None) => {}
             (Outcome::Unreachable, Some(event)) => {
-                (event.refusals, event.successes) = (0, Some(self.successes));
-                (queue.failing_since, queue.last_overdue) = (None, None);
+                event.refusals = 0;
+                event.successes = Some(self.successes);
+                queue.failing_since = None;
+                queue.last_overdue = None;
                 due = queue.next_round(now, Duration::ZERO);
             }
             (
@@ -294,7 +297,8 @@ impl Delivery {
             post.is_awaited = false;
             let id = post.queue.clone();
             let queue = self.queues.entry(id.clone()).or_default();
-            (queue.awaited, queue.cursor) = (None, Some(*number));
+            queue.awaited = None;
+            queue.cursor = Some(*number);
             self.wake(&id, Due::Probe);
         }
     }
@@ -342,7 +346,8 @@ impl Delivery {
         if let Some(mut event) = self.remove(number) {
             event.queue.1 = Some(number);
             let queue = self.queues.entry(event.queue.clone()).or_default();
-            (queue.numbers, queue.rounds) = ([number].into(), 1);
+            queue.numbers = [number].into();
+            queue.rounds = 1;
             self.wake(&event.queue, Due::At(at));
             self.pending.insert(number, event);
         }
@@ -352,7 +357,9 @@ impl Delivery {
         let event = self.pending.remove(&number)?;
         let queue = self.queues.get_mut(&event.queue)?;
         queue.numbers.remove(&number);
-        (queue.rounds, queue.cursor, queue.last_overdue) = (0, None, None);
+        queue.rounds = 0;
+        queue.cursor = None;
+        queue.last_overdue = None;
         Some(event)
     }
 }

@@ -78,7 +78,8 @@ mod tests {
     #[test]
     fn data_message_counts_toward_undelivered_bytes_until_its_last_reference_is_dropped() {
         let backlog = Backlog::default();
-        let (one, other) = (backlog.add(1000), backlog.add(0));
+        let one = backlog.add(1000);
+        let other = backlog.add(0);
         let reader = one.clone();
         drop(one);
         assert_eq!(backlog.bytes(), 1000 + 2 * MESSAGE_BYTES);

@@ -199,7 +199,8 @@ impl Estimator {
     /// # Errors
     /// [`Discard::Malformed`] or [`Discard::ImpossibleFeedback`].
     pub fn handle_feedback(&mut self, at: Instant, packet: &[u8]) -> Result<bool, Discard> {
-        (self.feedback_at, self.starved_since) = (at, None);
+        self.feedback_at = at;
+        self.starved_since = None;
         let Some(results) = self.history.read(packet)? else {
             return Ok(false);
         };
@@ -435,7 +436,8 @@ impl Estimator {
         self.congestion = Some((now, now));
         self.reports.ignore_for_a_while(now);
         self.prober.cancel(now);
-        (self.overloaded_at, self.restored) = (Some(now), None);
+        self.overloaded_at = Some(now);
+        self.restored = None;
         Budget {
             mode: Mode::Overload {
                 queue: overload.queue,
@@ -462,7 +464,8 @@ impl Estimator {
             self.prober.forget_limit();
         }
         if current < wanted && share(self.usable(), UPGRADE_SHARE) < wanted && self.is_steady(now) {
-            let (known, is_limited) = (self.usable().max(current), self.is_limited(now));
+            let known = self.usable().max(current);
+            let is_limited = self.is_limited(now);
             let has_started =
                 self.prober
                     .start_if_due(now, &mut self.history, known, wanted, is_limited);

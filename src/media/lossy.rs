@@ -32,7 +32,8 @@ impl Fragment {
     #[must_use]
     pub fn of(sender: u64, packet: &[u8]) -> Option<Self> {
         let header = packet.first_chunk::<8>()?;
-        let (is_first, is_last) = (header[0] & 0x10 != 0, header[0] & 0x08 != 0);
+        let is_first = header[0] & 0x10 != 0;
+        let is_last = header[0] & 0x08 != 0;
         let frame = (sender, [header[2], header[3], header[6], header[7]]);
         (!is_first || !is_last).then_some(Self { frame, is_first })
     }
@@ -225,7 +226,8 @@ mod tests {
 
     #[test]
     fn full_lossy_queue_drops_the_oldest_message() {
-        let (now, mut queue) = (crate::test_epoch(), LossyQueue::new(TARGET_LATENCY, 1000));
+        let now = crate::test_epoch();
+        let mut queue = LossyQueue::new(TARGET_LATENCY, 1000);
         for index in 0..8 {
             queue.push(now, index, 136, None);
         }
@@ -234,7 +236,8 @@ mod tests {
 
     #[test]
     fn late_frame_is_dropped_whole_unless_it_is_partly_sent() {
-        let (start, mut queue) = (crate::test_epoch(), LossyQueue::new(TARGET_LATENCY, 1000));
+        let start = crate::test_epoch();
+        let mut queue = LossyQueue::new(TARGET_LATENCY, 1000);
         for (index, (flags, frame)) in [(0x10, 1), (8, 1), (0x10, 2), (8, 2)]
             .into_iter()
             .enumerate()

@@ -166,7 +166,8 @@ impl Outbox {
             self.losses.is_congested = true;
             self.paused_until = Some(now + VIDEO_PAUSE);
             // Drop queued video, except the packets that complete a frame already partly written.
-            let (before, mut open_frames) = (self.video.len(), self.open_frames.clone());
+            let before = self.video.len();
+            let mut open_frames = self.open_frames.clone();
             self.video.retain(|packet| {
                 let part = packet.video.filter(|part| open_frames.contains(&part.ssrc));
                 part.map(|part| part.update_open_frames(&mut open_frames))
@@ -203,7 +204,8 @@ mod tests {
 
     /// Blocks the socket mid-frame for `stall`. Returns the packets delivered and the losses.
     fn after_stall(stall: Duration) -> (String, Losses) {
-        let (start, mut outbox) = (crate::test_epoch(), Outbox::default());
+        let start = crate::test_epoch();
+        let mut outbox = Outbox::default();
         push(&mut outbox, start, "aAb");
         outbox.block();
         push(&mut outbox, start, "bB.cC.d");
@@ -234,7 +236,8 @@ mod tests {
 
     #[test]
     fn tcp_send_queue_stays_bounded_when_the_client_never_reads() {
-        let (now, mut outbox) = (crate::test_epoch(), Outbox::default());
+        let now = crate::test_epoch();
+        let mut outbox = Outbox::default();
         push(&mut outbox, now, &"a.".repeat(20_000));
         assert_eq!(
             (outbox.ready.len(), outbox.other.len(), outbox.video.len()),

@@ -154,7 +154,9 @@ impl TurnSession {
     pub fn paths(&self) -> impl Iterator<Item = Path> {
         self.allocation.iter().flat_map(move |allocation| {
             (0..allocation.peers.len()).map(move |peer| {
-                let (connection, carrier, peer) = (self.connection, self.carrier, peer as u8);
+                let connection = self.connection;
+                let carrier = self.carrier;
+                let peer = peer as u8;
                 Path::new(
                     allocation.relayed,
                     PathKind::Turn {
@@ -451,7 +453,8 @@ impl Allocation {
         message: &TurnMessage,
         policy: &impl TurnPolicy,
     ) -> Result<(), TurnError> {
-        let (channel, address) = (message.get::<ChannelNumber>()?, message.peers()?[0]);
+        let channel = message.get::<ChannelNumber>()?;
+        let address = message.peers()?[0];
         let conflicts = self.peers.iter().any(|peer| {
             peer.channel(now)
                 .is_some_and(|bound| (bound == channel.0) != (peer.address == address))

@@ -201,7 +201,8 @@ impl State {
             records: Vec::new(),
             withdrawn: Vec::new(),
         };
-        let (old, new) = (&before.regions, &self.regions);
+        let old = &before.regions;
+        let new = &self.regions;
         batch.add_changes(&old.records, &new.records, |region, record| {
             Some(Record::Region(region.clone(), record.clone()))
         });

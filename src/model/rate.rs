@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn exhausted_rate_limiter_regains_capacity_in_proportion_to_elapsed_time() {
-        let (start, mut limiter) = (Instant::now(), RateLimiter::default());
+        let start = Instant::now();
+        let mut limiter = RateLimiter::default();
         let mut allowed_at = |ms| {
             let now = start + Duration::from_millis(ms);
             (0..1000)

@@ -142,7 +142,8 @@ impl Requests {
             if self.records.len() <= REQUESTS_MAX && !too_old {
                 return;
             }
-            let (revision, id) = (oldest.revision, oldest.id);
+            let revision = oldest.revision;
+            let id = oldest.id;
             self.records.remove(&revision);
             self.revisions.remove(&id);
         }

@@ -113,7 +113,8 @@ impl State {
             return routes;
         }
         let region_of = |id| self.node(id).map(|node| &node.region);
-        let (mut relays, mut gateways) = (BTreeSet::new(), BTreeMap::new());
+        let mut relays = BTreeSet::new();
+        let mut gateways = BTreeMap::new();
         for route in routes.iter() {
             let entered = region_of(route.to).filter(|to| Some(*to) != region_of(route.from));
             let gateway = entered.and_then(|region| {

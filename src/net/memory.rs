@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn memory_reservations_stay_within_the_budget_and_are_released_on_drop() {
         let budget = Budget::new(10);
-        let (mut one, mut two) = (budget.share(), budget.share());
+        let mut one = budget.share();
+        let mut two = budget.share();
         assert!(one.grow(6));
         assert!(!two.grow(5));
         assert!(two.grow(4));

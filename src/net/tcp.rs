@@ -78,11 +78,9 @@ impl PortQuotas {
     /// leave, up to `http_max`. An `http_max` of 0 means no limit.
     #[must_use]
     pub fn of(descriptors: usize, http_max: usize) -> Self {
-        let (cluster, admin, metrics) = (
-            descriptors / 8,
-            (descriptors / 32).min(256),
-            (descriptors / 32).min(64),
-        );
+        let cluster = descriptors / 8;
+        let admin = (descriptors / 32).min(256);
+        let metrics = (descriptors / 32).min(64);
         let reserved = RESERVED.min(descriptors / 4);
         let free = descriptors - cluster - admin - metrics - reserved;
         Self {
@@ -256,7 +254,8 @@ impl Port {
                 Ok(permit) => {
                     // Disable Nagle's algorithm, because it would delay small signalling messages.
                     let _ = socket.set_nodelay(true);
-                    let (config, memory) = (self.config, self.memory.share());
+                    let config = self.config;
+                    let memory = self.memory.share();
                     return Stream::new(
                         socket,
                         Activity::new(

@@ -439,7 +439,8 @@ fn set_option<T>(
     option: libc::c_int,
     value: &T,
 ) -> io::Result<()> {
-    let (pointer, len) = (std::ptr::from_ref(value), size_of::<T>() as libc::socklen_t);
+    let pointer = std::ptr::from_ref(value);
+    let len = size_of::<T>() as libc::socklen_t;
     // SAFETY: the pointer and length describe `value`, which the kernel only reads.
     match unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, pointer.cast(), len) } {
         0 => Ok(()),

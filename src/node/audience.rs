@@ -361,7 +361,8 @@ impl Audience {
         let of_token = viewer_of_token(connect, claim, self.node, &self.group.state());
         let of_token = of_token.map_err(|_| "stale_token")?;
         self.enter(room).await.map_err(|_| "unavailable")?;
-        let (former, issued_at) = (NodeId(claim.node), UnixMillis(claim.issued_at_ms));
+        let former = NodeId(claim.node);
+        let issued_at = UnixMillis(claim.issued_at_ms);
         let released = if former == self.node || self.local(room, &sid).is_some() {
             Some(
                 self.hub

@@ -197,7 +197,8 @@ impl Follower {
     }
 
     fn count(&self, state: &State) {
-        let (mut rooms, mut participants) = (0, 0);
+        let mut rooms = 0;
+        let mut participants = 0;
         let mut published = [0; 2];
         for room in state.rooms.values() {
             let here = room.homes.get(&self.node).copied().unwrap_or(0);

@@ -112,7 +112,8 @@ impl Hub {
                 mesh.hold_while_congested(to, share);
             }
         }
-        let (metrics, missed) = (&self.shared.metrics, rooms.take_drop_counts());
+        let metrics = &self.shared.metrics;
+        let missed = rooms.take_drop_counts();
         metrics.mesh_malformed.inc_by(rooms.take_malformed());
         metrics.reliable_skipped.inc_by(missed.reliable);
         metrics.lossy_dropped.inc_by(missed.lossy);

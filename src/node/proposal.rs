@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn raft_leader_reports_quorum_loss_after_seconds_without_an_ack_from_a_majority() {
-        let (short, long) = (Duration::from_millis(50), Duration::from_secs(9));
+        let short = Duration::from_millis(50);
+        let long = Duration::from_secs(9);
         assert!(!has_lost_quorum(3, Some(short)));
         assert!(has_lost_quorum(3, Some(long)));
         assert!(!has_lost_quorum(1, Some(long)), "its own majority");

@@ -98,7 +98,8 @@ mod tests {
             let done = Arc::new(AtomicBool::new(false));
             let flag = done.clone();
             let receipt = Receipt::new(move || flag.store(true, Ordering::Relaxed));
-            let (one, other) = (receipt.delivery(), receipt.delivery());
+            let one = receipt.delivery();
+            let other = receipt.delivery();
             drop(receipt);
             one.complete();
             assert!(!done.load(Ordering::Relaxed));

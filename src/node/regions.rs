@@ -120,7 +120,8 @@ impl Remote {
     /// calls [`Self::catch_up`].
     pub async fn regain_contact(&self) {
         let is_in_contact = || {
-            let (state, links) = (self.group.state(), self.mesh.health());
+            let state = self.group.state();
+            let links = self.mesh.health();
             state.regions.others().all(|(region, _)| {
                 let mut nodes = state.nodes_in(region).filter(|node| !node.state.is_lost());
                 self.is_reachable(&state, region)
@@ -297,7 +298,8 @@ impl Remote {
             return Ok(());
         }
         let reserve = async || {
-            let (room, identity) = (join.room.clone(), join.identity.clone());
+            let room = join.room.clone();
+            let identity = join.identity.clone();
             let command = RegionCommand::ReserveSeat {
                 room,
                 identity,

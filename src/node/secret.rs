@@ -81,7 +81,8 @@ impl Secrets {
         let (nonce, body) = sealed.split_first_chunk()?;
         let mut accepted = [&self.current].into_iter().chain(&self.previous);
         accepted.find_map(|secret| {
-            let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
+            let nonce = Nonce::assume_unique_for_key(*nonce);
+            let mut body = body.to_vec();
             let opened =
                 key(secret, purpose).open_in_place(nonce, Aad::from(associated), &mut body);
             let length = opened.ok()?.len();

@@ -163,7 +163,8 @@ impl Sessions {
     /// exceeded.
     #[must_use]
     pub fn may_write(&self, command: &Command) -> bool {
-        let (now, bytes) = (Instant::now(), budget::size(command));
+        let now = Instant::now();
+        let bytes = budget::size(command);
         let mut budget = self
             .api_budget
             .lock()

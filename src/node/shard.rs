@@ -398,7 +398,8 @@ impl Shard {
         let _entered = span.enter();
         // Start the nonce counter at a random value, so that nonces do not repeat even if a key is
         // derived twice. Using the lowest quarter of the range rules out overflow.
-        let (first_counter, started) = (rand::random::<u64>() >> 2, Instant::now());
+        let first_counter = rand::random::<u64>() >> 2;
+        let started = Instant::now();
         loop {
             rand::rng().fill_bytes(&mut self.config.seed);
             let age = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
@@ -468,7 +469,8 @@ impl Shard {
             self.flush(engine);
             self.dispatch_events(engine);
             let read_at = self.pause.next_read(now, count, || engine.has_relays());
-            let (until, done) = (read_at.min(self.poll_at.unwrap_or(read_at)), Instant::now());
+            let until = read_at.min(self.poll_at.unwrap_or(read_at));
+            let done = Instant::now();
             self.load.record(now, done);
             if until > done {
                 std::thread::sleep(until - done);
@@ -674,7 +676,8 @@ impl Shard {
     ) -> io::Result<usize> {
         let mut taken = 0;
         loop {
-            let (fenced, handling) = (&mut self.fenced, &mut self.handling);
+            let fenced = &mut self.fenced;
+            let handling = &mut self.handling;
             let socket = match extra_index {
                 None => &mut self.socket,
                 Some(at) => &mut self.extra_sockets[at],
@@ -814,7 +817,8 @@ impl Shard {
                 .retain(|to| fenced.is_some_and(|fenced| fenced.may_send_to(now, to.remote())));
             self.metrics.datagrams_fenced.inc_by(held_back as u64);
         }
-        let (lease, iteration_start) = (&self.lease, self.iteration_start);
+        let lease = &self.lease;
+        let iteration_start = self.iteration_start;
         let may_send = || {
             let now = Instant::now();
             lease.holds(now) || !is_held && lateness(iteration_start, None, now) <= STALL_THRESHOLD

@@ -317,7 +317,8 @@ impl WorkerSession {
     /// replicated value.
     #[must_use]
     pub fn load_update(&self, state: &State) -> Option<AgentCommand> {
-        let (known, mut load) = (state.agents.workers.get(&self.id)?.load, self.load);
+        let known = state.agents.workers.get(&self.id)?.load;
+        let mut load = self.load;
         // LiveKit gives no job to a fully loaded worker, whatever its status says.
         load.is_full |= load.percent == 100;
         let differs = (known.is_full, known.jobs) != (load.is_full, load.jobs)

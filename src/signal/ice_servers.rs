@@ -113,8 +113,10 @@ const fn width(digit: u32) -> u32 {
 }
 
 fn encode(bytes: &[u8]) -> String {
-    let (mut text, mut bytes) = (String::new(), bytes.iter().rev());
-    let (mut bits, mut count) = (0_u32, 0_u32);
+    let mut text = String::new();
+    let mut bytes = bytes.iter().rev();
+    let mut bits = 0_u32;
+    let mut count = 0_u32;
     loop {
         if count <= 6
             && let Some(byte) = bytes.next()
@@ -139,14 +141,17 @@ fn encode(bytes: &[u8]) -> String {
 
 /// Decodes LiveKit's base62. Leading zero bytes may be lost, so use it only for text.
 fn decode(text: &str) -> Option<Vec<u8>> {
-    let (mut bytes, mut bits, mut count) = (Vec::new(), 0_u32, 0);
+    let mut bytes = Vec::new();
+    let mut bits = 0_u32;
+    let mut count = 0;
     for letter in text.bytes() {
         let digit = ALPHABET.iter().position(|known| *known == letter)? as u32;
         bits |= digit << count;
         count += width(digit);
         if count >= 8 {
             bytes.push(bits as u8);
-            (bits, count) = (bits >> 8, count - 8);
+            bits >>= 8;
+            count -= 8;
         }
     }
     bytes.extend((bits != 0).then_some(bits as u8));

@@ -51,8 +51,10 @@ impl IdSource {
     pub fn next_u64(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
-        let (mut c, mut d) = (c ^ a, d ^ b);
-        let (b, a) = (b ^ c, a ^ d);
+        let mut c = c ^ a;
+        let mut d = d ^ b;
+        let b = b ^ c;
+        let a = a ^ d;
         c ^= self.state[1] << 17;
         d = d.rotate_left(45);
         self.state = [a, b, c, d];

@@ -97,13 +97,15 @@ fn deserialize(mut value: Value, message: &MessageDescriptor) -> Result<DynamicM
 
 /// Returns the last field name in `path`, skipping list indices and map keys.
 fn innermost_field(path: &serde_path_to_error::Path, root: &MessageDescriptor) -> String {
-    let (mut name, mut message) = (String::new(), Some(root.clone()));
+    let mut name = String::new();
+    let mut message = Some(root.clone());
     for segment in path.iter().map(ToString::to_string) {
         if let Some(field) = message
             .as_ref()
             .and_then(|it| it.get_field_by_name(&segment))
         {
-            (name, message) = (segment, nested_message(&field));
+            name = segment;
+            message = nested_message(&field);
         }
     }
     name

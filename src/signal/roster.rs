@@ -272,7 +272,8 @@ impl Batch {
         is_wanted: impl Fn(&Participant) -> bool,
         reports_replaced: bool,
     ) -> Vec<Bytes> {
-        let (mut departures, mut present) = (Vec::new(), Vec::new());
+        let mut departures = Vec::new();
+        let mut present = Vec::new();
         for (_, old, new) in changes(list, &self.room.participants) {
             let [old, new] = [old, new].map(|one| one.filter(|one| view.shows(one)));
             let is_same = old.zip(new).is_some_and(|(old, new)| old.sid == new.sid);

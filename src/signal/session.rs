@@ -463,7 +463,8 @@ impl Session {
 
     /// Supplies what the node knows about the room, for the next join response or participant list.
     pub fn set_roster(&mut self, infos: Infos, viewers: u32) {
-        (self.core.infos, self.core.viewers) = (infos, viewers);
+        self.core.infos = infos;
+        self.core.viewers = viewers;
     }
 
     /// Forwards a reliable data message to the room, even after another node took over the session.

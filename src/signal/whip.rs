@@ -188,7 +188,8 @@ impl Caller {
         if sending.is_empty() {
             // A player then joins a large room as a viewer.
             let video = self.claims.video.get_or_insert_default();
-            (video.can_publish, video.can_publish_data) = (Some(false), Some(false));
+            video.can_publish = Some(false);
+            video.can_publish_data = Some(false);
         }
         let mut client = proto::ClientInfo {
             protocol: PROTOCOL,

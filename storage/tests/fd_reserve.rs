@@ -75,7 +75,8 @@ fn until_retried(storage: &Storage) {
 fn snapshot_save_retries_after_an_io_error() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (storage, probe) = open_probe(folder.path());
-    let (there, away) = (folder.path().join("snapshots"), folder.path().join("away"));
+    let there = folder.path().join("snapshots");
+    let away = folder.path().join("away");
     std::fs::rename(&there, &away).expect("a new name");
     let snapshots = probe.snapshots().clone();
     let saving = std::thread::spawn(move || snapshots.save(b"one", b"later"));

@@ -45,7 +45,10 @@ fn synced_data_survives_a_power_cut() {
 
 #[test]
 fn unsynced_data_is_lost_torn_or_intact_depending_on_the_seed() {
-    let (mut gone, mut whole, mut torn, mut nameless) = (0, 0, 0, 0);
+    let mut gone = 0;
+    let mut whole = 0;
+    let mut torn = 0;
+    let mut nameless = 0;
     for seed in 0..256 {
         let (simulated, disk) = disk(seed);
         let path = Path::new(FOLDER).join("new");
@@ -69,7 +72,8 @@ fn unsynced_data_is_lost_torn_or_intact_depending_on_the_seed() {
 fn rename_is_atomic_across_a_power_cut() {
     for seed in 0..64 {
         let (simulated, disk) = disk(seed);
-        let (from, to) = (Path::new(FOLDER).join("a"), Path::new(FOLDER).join("b"));
+        let from = Path::new(FOLDER).join("a");
+        let to = Path::new(FOLDER).join("b");
         let file = disk.create(&from).expect("a file");
         file.write_all_at(b"x", 0).expect("a write");
         file.sync_all().expect("synced");

@@ -309,7 +309,8 @@ impl Peers {
         up: oneshot::Sender<()>,
     ) -> Result<Self> {
         let streams = options.tap.clone().map(Streams::new);
-        let (received, opened) = (Received::default(), Opened::default());
+        let received = Received::default();
+        let opened = Opened::default();
         let (subscribed, subscriber_state) = watch::channel(RTCPeerConnectionState::New);
         let (published, publisher_state) = watch::channel(RTCPeerConnectionState::New);
         let mut connection_states = vec![subscriber_state];

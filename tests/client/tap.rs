@@ -314,7 +314,8 @@ impl AsyncUdpSocket for Socket {
             return Poll::Ready(Ok(0));
         };
         loop {
-            let (buffers, metas) = (std::slice::from_mut(buffer), std::slice::from_mut(meta));
+            let buffers = std::slice::from_mut(buffer);
+            let metas = std::slice::from_mut(meta);
             if ready!(self.inner.poll_recv(cx, buffers, metas))? == 0 {
                 return Poll::Ready(Ok(0));
             }

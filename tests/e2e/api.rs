@@ -267,7 +267,8 @@ impl Drop for Running {
 #[test]
 fn two_dev_mode_servers_run_concurrently_on_one_machine() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (data, file) = (folder.path().join("data"), folder.path().join("dev.yaml"));
+    let data = folder.path().join("data");
+    let file = folder.path().join("dev.yaml");
     let ports: Vec<u16> = (0..5).map(|_| free_tcp()).collect::<Result<_>>()?;
     let text = json!({
         "port": ports[0],

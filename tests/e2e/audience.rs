@@ -121,7 +121,10 @@ async fn only_the_token_of_a_present_viewer_resumes_its_session() -> Result<()> 
     let mut all = viewers(&cluster, 3, "viewer", 4).await?;
     let credentials = |client: &Client| anyhow::Ok((client.token.borrow().clone(), sid(client)?));
     let [stays, removed, other, leaves] = [0, 1, 2, 3].map(|at| credentials(&all[at]));
-    let (stays, removed, other, leaves) = (stays?, removed?, other?, leaves?);
+    let stays = stays?;
+    let removed = removed?;
+    let other = other?;
+    let leaves = leaves?;
     let url = cluster.nodes[1].url.clone();
     let resume = async |(token, sid): &(String, String)| {
         accepts_resume(&Options::new(&url, token.clone()), sid).await

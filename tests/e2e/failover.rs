@@ -245,7 +245,8 @@ async fn draining_node_proxies_client_packets_to_the_new_home() -> Result<()> {
 async fn second_takeover_does_not_proxy_packets_through_the_first_home() -> Result<()> {
     let mut cluster = Cluster::start_spread(3)?;
     let leader = cluster.leader()?;
-    let (first, second) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let first = leader % 3 + 1;
+    let second = (leader + 1) % 3 + 1;
     // Drain the leader, so that the participant can only move from `first` to `second`.
     cluster.admin(&["drain-node", &leader.to_string()])?;
     let client = connect_resuming(&mut cluster, first, second).await?;

@@ -22,7 +22,8 @@ impl Stalls {
     fn watch() -> Self {
         let worst = Arc::new(Mutex::new(Duration::ZERO));
         let over = Arc::new(AtomicBool::new(false));
-        let (written, ended) = (worst.clone(), over.clone());
+        let written = worst.clone();
+        let ended = over.clone();
         std::thread::spawn(move || {
             let mut last = Instant::now();
             while !ended.load(Ordering::Relaxed) {

@@ -54,9 +54,11 @@ async fn survives(disturb: impl FnOnce(&mut Cluster, u64) -> Result<bool>) -> Re
         join(&cluster, 2, "ben"),
         join(&cluster, 3, "cleo")
     )?;
-    let (mut clients, before) = ([anna, ben, cleo], homes(&cluster)?);
+    let mut clients = [anna, ben, cleo];
+    let before = homes(&cluster)?;
     let home = only_home(&cluster)?.context("the room is spread")?;
-    let (mut disturb, mut moves) = (Some(disturb), false);
+    let mut disturb = Some(disturb);
+    let mut moves = false;
     for number in 0..MESSAGES {
         if let Some(disturb) = disturb.take_if(|_| number == MESSAGES / 3) {
             moves = disturb(&mut cluster, home)?;

@@ -143,7 +143,8 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
         while let Some(joined) = joining.next().await {
             let (client, took) = joined?;
             joins.push(took);
-            let (running, latencies) = (running.clone(), latencies.clone());
+            let running = running.clone();
+            let latencies = latencies.clone();
             tokio::spawn(receive(client, running, latencies));
         }
         all_receive(&running, wanted).await?;
@@ -185,13 +186,16 @@ async fn run(url: &str, arguments: &Arguments) -> Result<()> {
         throttled.store(false, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(arguments.warmup_ms)).await;
         while samples.try_recv().is_ok() {}
-        let (before, sent_before, cpu_before) = (tap.read(), sent.load(Ordering::Relaxed), cpu()?);
+        let before = tap.read();
+        let sent_before = sent.load(Ordering::Relaxed);
+        let cpu_before = cpu()?;
         let started = Instant::now();
         print_line("begin");
         tokio::time::sleep(Duration::from_secs(arguments.seconds)).await;
         print_line("end");
         let seconds = started.elapsed().as_secs_f64();
-        let (after, cpu_after) = (tap.read(), cpu()?);
+        let after = tap.read();
+        let cpu_after = cpu()?;
         let sent = sent.load(Ordering::Relaxed) - sent_before;
         ensure!(!sending.is_finished(), "the publisher stopped");
         ensure!(

@@ -50,7 +50,8 @@ impl Network {
             ip(&format!("netns add {name}"))?;
             ip(&format!("-n {name} link set lo up"))?;
         }
-        let (here, there) = (format!("fs{id}"), format!("fc{id}"));
+        let here = format!("fs{id}");
+        let there = format!("fc{id}");
         ip(&format!(
             "link add {here} netns {} type veth peer name {there} netns {}",
             network.server, network.client

@@ -116,7 +116,8 @@ fn run(
     nodes: u16,
     (profile, rooms): (&str, u32),
 ) -> Result<Run> {
-    let (folder, network) = (tempfile::tempdir()?, Network::new(0, arguments.realtime)?);
+    let folder = tempfile::tempdir()?;
+    let network = Network::new(0, arguments.realtime)?;
     let start = |node| Server::start(&network, &kind(server, node, nodes, folder.path()));
     let servers: Vec<Server> = (0..nodes).map(start).collect::<Result<_>>()?;
     let cpu = || -> Result<Duration> { servers.iter().map(|one| cpu_time(one.process.id())).sum() };
@@ -137,7 +138,8 @@ fn run(
         .arg(folder.path().join("report"))
         .stdout(Stdio::piped())
         .spawn()?;
-    let (awake, mut marks) = (Calibration::start(SERVER_CORE)?, Vec::new());
+    let awake = Calibration::start(SERVER_CORE)?;
+    let mut marks = Vec::new();
     for line in BufReader::new(generator.stdout.take().context("piped")?).lines() {
         if line?.contains("measuring") {
             marks.push((Instant::now(), cpu()?));
@@ -151,7 +153,8 @@ fn run(
         server.0
     );
     let report: Value = serde_json::from_slice(&std::fs::read(folder.path().join("report.json"))?)?;
-    let (first, last) = (marks[0], marks[marks.len() - 1]);
+    let first = marks[0];
+    let last = marks[marks.len() - 1];
     let cores = (last.1 - first.1).div_duration_f64(last.0 - first.0);
     let received = report["received_per_second"].as_f64().context("a rate")?;
     Ok(Run {

@@ -320,7 +320,8 @@ impl Side {
         let process = self.server.process.id();
         self.send_line("turn")?;
         self.expect("begin")?;
-        let (calibration, begin) = (Calibration::start(SERVER_CORE)?, cpu_ns(process)?);
+        let calibration = Calibration::start(SERVER_CORE)?;
+        let begin = cpu_ns(process)?;
         self.expect("end")?;
         let end = cpu_ns(process)?;
         let report = serde_json::from_str(&self.line()?)?;

@@ -256,10 +256,8 @@ fn counted(servers: &BTreeMap<&'static str, Vec<Value>>) -> BTreeMap<&'static st
 fn quantile(mut values: Vec<f64>, share: f64) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
     let at = values.len().saturating_sub(1) as f64 * share;
-    let (below, above) = (
-        values.get(at.floor() as usize)?,
-        values.get(at.ceil() as usize)?,
-    );
+    let below = values.get(at.floor() as usize)?;
+    let above = values.get(at.ceil() as usize)?;
     Some(below + (above - below) * at.fract())
 }
 

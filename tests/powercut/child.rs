@@ -192,7 +192,8 @@ impl Worker {
             _ => 1,
         };
         let first = self.next();
-        let (group, term) = (self.group, self.term);
+        let group = self.group;
+        let term = self.term;
         let entries = (first..first + count)
             .map(|index| Entry {
                 index,

@@ -155,7 +155,8 @@ impl Group {
                 .last_key_value()
                 .map(|(index, term)| (*index, *term))
         };
-        let (expected, got) = (end(self), end(found));
+        let expected = end(self);
+        let got = end(found);
         if expected != got {
             return format!("log up to {expected:?}, found {got:?}");
         }

@@ -129,7 +129,8 @@ pub fn run(size: Size) -> Result<[Phase; 3]> {
     let ramp = world.run_phase("the audience joins")?;
 
     // The worst case: a gateway is among the failed nodes.
-    let (first, last) = (&world.regions[0].site, world.regions.len() - 1);
+    let first = &world.regions[0].site;
+    let last = world.regions.len() - 1;
     let gateway = first
         .state
         .gateway(&ROOM.into(), &world.regions[1].site.name);
@@ -198,7 +199,8 @@ fn room(state: &State) -> Result<&Room> {
 
 impl World {
     fn new(size: Size) -> Self {
-        let (base, mut nodes) = (Base::new(), BTreeMap::new());
+        let base = Base::new();
+        let mut nodes = BTreeMap::new();
         let mut sites = Site::cluster(size.regions);
         for (region, site) in sites.iter_mut().enumerate() {
             for number in 3..size.nodes_per_region {
@@ -206,7 +208,8 @@ impl World {
                 site.done(Command::PutNode(site.node(id)));
             }
             nodes.extend(site.state.nodes.keys().map(|&id| {
-                let (viewers, reports) = (0, Reports::new(id));
+                let viewers = 0;
+                let reports = Reports::new(id);
                 (
                     id,
                     Node {
@@ -264,7 +267,9 @@ impl World {
             let all = world.regions.iter();
             all.map(|region| region.site.state.revision.0).collect()
         };
-        let (began, before, is_failure) = (self.elapsed, revisions(self), self.expected == 0);
+        let began = self.elapsed;
+        let before = revisions(self);
+        let is_failure = self.expected == 0;
         self.phase = Phase {
             name,
             ..Phase::default()
@@ -323,7 +328,8 @@ impl World {
 
     /// Imports what each region has changed in the last step.
     fn replicate(&mut self) -> Result<()> {
-        let (now, mut batches) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut batches = Vec::new();
         for region in self.regions.iter_mut().filter(|region| region.is_up) {
             let Region { site, exported, .. } = region;
             site.clock.0 += STEP.as_millis() as u64;
@@ -392,7 +398,8 @@ impl World {
     }
 
     fn exchange_reports(&mut self) -> Result<()> {
-        let (now, mut received) = (self.now(), BTreeMap::<NodeId, u64>::new());
+        let now = self.now();
+        let mut received = BTreeMap::<NodeId, u64>::new();
         let mut reports = Vec::new();
         for node in self.nodes.values_mut() {
             let state = &self.regions[node.region].site.state;
@@ -423,7 +430,8 @@ impl World {
             relays.map(|relays| relays.into_owned()).unwrap_or_default()
         };
         let relays: Vec<BTreeSet<Route>> = self.regions.iter().map(relays_of).collect();
-        let (mut senders, mut viewers) = (vec![&self.nodes[&self.regions[0].site.nodes[0]]], 0);
+        let mut senders = vec![&self.nodes[&self.regions[0].site.nodes[0]]];
+        let mut viewers = 0;
         while let Some(sender) = senders.pop() {
             viewers += sender.viewers;
             let own = relays[sender.region]
@@ -450,7 +458,9 @@ impl Node {
             .min(spare.div_duration_f64(COSTS.arrival) as u32)
             .min(CONNECTIONS_MAX - self.viewers);
         if count > 0 && self.viewers == 0 {
-            let (room, node, has_viewers) = (ROOM.into(), self.id, true);
+            let room = ROOM.into();
+            let node = self.id;
+            let has_viewers = true;
             site.done(Command::SetAudienceNode {
                 room,
                 node,

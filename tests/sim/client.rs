@@ -653,7 +653,8 @@ impl World {
         };
         let payload = Bytes::from(packet.encode_to_vec());
         client.sent.push((sequence, payload.clone()));
-        let (sid, association) = (client.sid.clone(), client.association);
+        let sid = client.sid.clone();
+        let association = client.association;
         let ready = client.resend_above.is_none();
         if let Some(sid) = sid {
             self.fact(&Fact::SentData {
@@ -718,7 +719,8 @@ impl World {
         let Some(node) = self.nodes.get(&association.node) else {
             return false;
         };
-        let (own, other) = (Endpoint::Client(number), Endpoint::Node(association.node));
+        let own = Endpoint::Client(number);
+        let other = Endpoint::Node(association.node);
         self.has_peer(association)
             && node.runs()
             && self.may_send(association.node)
@@ -779,7 +781,8 @@ impl World {
             })
             .collect();
         if let Some(association) = association {
-            let (own, node) = (Endpoint::Client(number), Endpoint::Node(association.node));
+            let own = Endpoint::Client(number);
+            let node = Endpoint::Node(association.node);
             for (track, count) in packets {
                 let message = Message::Packet {
                     association,

@@ -228,7 +228,8 @@ impl World {
     /// leads.
     fn drop_stale_node_losses(&mut self, id: u64) {
         let node = self.node(id);
-        let (leads, term) = (node.replica.leads(), node.replica.term());
+        let leads = node.replica.leads();
+        let term = node.replica.term();
         let Some(process) = &mut node.process else {
             return;
         };
@@ -306,7 +307,8 @@ impl World {
     ) -> Vec<LoggedCommand> {
         let mut renamed = Vec::new();
         for entry in commands {
-            let (request, mut name) = (entry.request, entry.request);
+            let request = entry.request;
+            let mut name = entry.request;
             if again.contains(&request) {
                 name = self.new_request();
                 self.fact(&Fact::SameAs {
@@ -511,7 +513,8 @@ impl World {
                     .is_some_and(|last_contact| now - last_contact > REPLACE_AFTER)
         };
         let dead = voters.iter().find(is_silent).copied();
-        let (mut voters, mut learners) = (voters.clone(), learners.clone());
+        let mut voters = voters.clone();
+        let mut learners = learners.clone();
         match (ready, dead) {
             (Some(ready), _) if voters.len() < target => {
                 learners.remove(&ready);
@@ -546,7 +549,8 @@ impl World {
 
     /// Dispatches the next committed state change to the node's media engine and local rooms.
     pub fn follow_feed(&mut self, id: u64) {
-        let (now, wall) = (self.instant(), self.wall(id));
+        let now = self.instant();
+        let wall = self.wall(id);
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
         process.feed_due = false;

@@ -170,7 +170,8 @@ impl World {
     }
 
     fn seek(&mut self, id: u64, node: NodeId, others: &[NodeId]) {
-        let (now, instant) = (self.now, self.instant());
+        let now = self.now;
+        let instant = self.instant();
         let state = std::sync::Arc::clone(self.node(id).replica.state());
         let Some(boot) = state.nodes.get(&node).map(|node| node.boot) else {
             let steps = self
@@ -223,7 +224,8 @@ impl World {
     }
 
     fn finish_detour_searches(&mut self, id: u64) {
-        let (now, instant) = (self.now, self.instant());
+        let now = self.now;
+        let instant = self.instant();
         let process = self.process(id);
         let is_over = |detour_search: &DetourSearch| {
             detour_search.deadline <= now

@@ -189,7 +189,8 @@ impl World {
         link.unacked
             .push_back((link.sequence, target_boot, body.clone()));
         if link.connected {
-            let (stream, sequence) = (link.stream, link.sequence);
+            let stream = link.stream;
+            let sequence = link.sequence;
             let message = Message::Frame {
                 boot,
                 stream,
@@ -251,15 +252,20 @@ impl World {
     }
 
     fn link_receives(&mut self, id: u64, from: u64, message: Message) {
-        let (now, instant, base) = (self.now, self.instant(), self.base);
+        let now = self.now;
+        let instant = self.instant();
+        let base = self.base;
         let repeats = self.bug == Some(Bug::MeshRepeats);
-        let (own, other) = (Endpoint::Node(id), Endpoint::Node(from));
+        let own = Endpoint::Node(id);
+        let other = Endpoint::Node(from);
         let process = self.process(id);
         match message {
             Message::Hello { boot, stream } => {
                 let sender = process.senders.entry(from).or_default();
                 if sender.boot != boot {
-                    (sender.boot, sender.sequence, sender.stream) = (boot, 0, 0);
+                    sender.boot = boot;
+                    sender.sequence = 0;
+                    sender.stream = 0;
                 }
                 if stream <= sender.stream {
                     return;
@@ -444,7 +450,8 @@ impl World {
     }
 
     fn claimed_by(&mut self, id: u64, from: u64, number: u64, request: proto::ClaimRequest) {
-        let (room, sid) = (RoomName(request.room), ParticipantSid(request.sid));
+        let room = RoomName(request.room);
+        let sid = ParticipantSid(request.sid);
         let (release_tx, released) = oneshot::channel();
         let deadline = self.now + RELEASE_TIMEOUT;
         let process = self.process(id);
@@ -466,7 +473,8 @@ impl World {
     /// Replies to pending takeover claims from other nodes. Each reply waits until the local
     /// session has stopped, or until a timeout.
     pub fn answer_claims(&mut self, id: u64) {
-        let (now, instant) = (self.now, self.instant());
+        let now = self.now;
+        let instant = self.instant();
         let process = self.process(id);
         let mut answers = Vec::new();
         let mut waiting = Vec::new();

@@ -242,7 +242,8 @@ impl World {
         let unhealthy = self.is_unhealthy(id);
         let forgets = self.bug == Some(Bug::PingPauseIgnored);
         let process = self.process(id);
-        let (own, other) = (Endpoint::Node(id), Endpoint::Node(from));
+        let own = Endpoint::Node(id);
+        let other = Endpoint::Node(from);
         match message {
             Message::Ping {
                 boot,
@@ -370,7 +371,8 @@ impl World {
     }
 
     fn send_pings(&mut self, id: u64) {
-        let (now, here) = (self.instant(), self.now);
+        let now = self.instant();
+        let here = self.now;
         let is_idle = is_idle(self.node(id).replica.state());
         let process = self.process(id);
         process.liveness.set_idle(is_idle);
@@ -381,7 +383,8 @@ impl World {
                 PingStream::Open(to, next) if *next <= here => {
                     *next = here + PING;
                     if !process.liveness.use_grace(NodeId(*other), now) {
-                        let (to, sent) = (*to, here);
+                        let to = *to;
+                        let sent = here;
                         sends.push((
                             *other,
                             Some(Message::Ping {
@@ -432,7 +435,8 @@ impl World {
 
     /// Sets the other nodes whose liveness this node tracks.
     pub fn listen_to(&mut self, id: u64, others: &BTreeSet<u64>) {
-        let (now, here) = (self.instant(), self.now);
+        let now = self.instant();
+        let here = self.now;
         let process = self.process(id);
         process
             .ping_streams
@@ -515,7 +519,8 @@ impl World {
         }
         match recovery(&state, NodeId(id), process.boot, process.open) {
             Recovery::Serve => {
-                let (node, boot) = (NodeId(id), process.boot);
+                let node = NodeId(id);
+                let boot = process.boot;
                 self.propose(id, Command::NodeReturns { node, boot }, Waiter::Barrier);
             }
             Recovery::Wait => self.recovery_failed(id),

@@ -519,7 +519,9 @@ impl World {
     pub fn start(&mut self, id: u64) {
         self.boots += 1;
         let boot = BootId(self.boots * 1000 + id);
-        let (now, instant, bug) = (self.now, self.instant(), self.bug);
+        let now = self.now;
+        let instant = self.instant();
+        let bug = self.bug;
         let mut rng = self.rng.fork(boot.0);
         let node = self.node(id);
         if node.process.is_some() || node.removed {

@@ -261,7 +261,8 @@ impl Replica {
         let members = newest.filter_map(|entry| entry.members.as_ref()).next();
         self.members = members.unwrap_or(&self.base.members).clone();
         if self.role == Role::Leader {
-            let (last, now) = (self.last().0, self.beat);
+            let last = self.last().0;
+            let now = self.beat;
             let all: BTreeSet<u64> = self
                 .members
                 .voters

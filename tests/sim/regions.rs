@@ -109,11 +109,13 @@ pub fn run(seed: u64, bug: Option<RegionBug>) -> Result<Coverage, Violation> {
 /// Runs seeds on several threads. Returns the combined event counts and the seeds that failed.
 #[must_use]
 pub fn run_seeds(seeds: std::ops::Range<u64>, threads: usize) -> (Coverage, Vec<(u64, Violation)>) {
-    let (mut coverage, mut failed) = (Coverage::new(), Vec::new());
+    let mut coverage = Coverage::new();
+    let mut failed = Vec::new();
     let (done, outcomes) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         for thread in 0..threads {
-            let (mut own, done) = (seeds.clone().skip(thread).step_by(threads), done.clone());
+            let mut own = seeds.clone().skip(thread).step_by(threads);
+            let done = done.clone();
             scope.spawn(move || own.try_for_each(|seed| done.send((seed, run(seed, None)))));
         }
     });
@@ -170,7 +172,8 @@ struct Simulation {
 
 impl Simulation {
     fn new(seed: u64, bug: Option<RegionBug>) -> Self {
-        let (mut rng, base) = (Rng::new(seed), Base::new());
+        let mut rng = Rng::new(seed);
+        let base = Base::new();
         let count = rng.range(5, 10);
         let regions = Site::cluster(count)
             .into_iter()
@@ -237,7 +240,8 @@ impl Simulation {
         let mut commands = detector.tick(now, &site.state, seen);
         let regions = &site.state.regions;
         for (name, record) in regions.others().filter(|(name, _)| regions.is_silent(name)) {
-            let (region, term) = (name.clone(), record.term);
+            let region = name.clone();
+            let term = record.term;
             match self.bug {
                 Some(RegionBug::LossWithoutQuorum) => commands.push(RegionCommand::SetStatus {
                     region,

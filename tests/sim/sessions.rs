@@ -285,7 +285,9 @@ impl World {
             self.deny(id, client, connection, 503);
             return;
         }
-        let (now, wall, seed) = (self.instant(), self.wall(id), self.rng.seed());
+        let now = self.instant();
+        let wall = self.wall(id);
+        let seed = self.rng.seed();
         let process = self.process(id);
         let session = Session::join(
             now,
@@ -315,7 +317,9 @@ impl World {
         connect: Connect,
         participant: Arc<Participant>,
     ) {
-        let (now, wall, seed) = (self.instant(), self.wall(id), self.rng.seed());
+        let now = self.instant();
+        let wall = self.wall(id);
+        let seed = self.rng.seed();
         let process = self.process(id);
         let Connect { claims, parameters } = connect;
         let previous_epoch = participant.epoch;
@@ -330,7 +334,8 @@ impl World {
             },
         );
         let (inbox, receiver) = Inbox::new();
-        let (room, sid) = (session.room().clone(), session.sid().clone());
+        let room = session.room().clone();
+        let sid = session.sid().clone();
         if !process
             .rooms
             .register_adopting(now, &room, &sid, session.identity(), &inbox)
@@ -507,7 +512,8 @@ impl World {
                 if task.session.epoch().is_none_or(|own| own < epoch) =>
             {
                 task.release_tx = Some(gone);
-                let (client, connection) = (task.client, task.connection.take());
+                let client = task.client;
+                let connection = task.connection.take();
                 task.ended = Some(LeaveReason::Unknown);
                 if let Some(connection) = connection {
                     self.close_connection(id, client, connection);
@@ -534,8 +540,10 @@ impl World {
         while let Some(task) = self.process(id).sessions.get_mut(&key)
             && let Some(output) = task.session.poll()
         {
-            let (client, connection) = (task.client, task.connection);
-            let (room, sid) = (task.room.clone(), task.sid.clone());
+            let client = task.client;
+            let connection = task.connection;
+            let room = task.room.clone();
+            let sid = task.sid.clone();
             match output {
                 Output::Reply(response) => self.reply(id, key, response),
                 Output::Encoded(response) => {
@@ -637,7 +645,9 @@ impl World {
         let Some(task) = process.sessions.get_mut(&key) else {
             return;
         };
-        let (room, sid, client) = (task.room.clone(), task.sid.clone(), task.client);
+        let room = task.room.clone();
+        let sid = task.sid.clone();
+        let client = task.client;
         let release_tx = task.release_tx.take();
         let admission = task.admission.take();
         let lingering = task.lingering.take();
@@ -676,7 +686,8 @@ impl World {
 
     /// Fires session timeouts, closes lingering connections and sends queued data.
     pub fn sessions_tick(&mut self, id: u64) {
-        let (now, instant) = (self.now, self.instant());
+        let now = self.now;
+        let instant = self.instant();
         let sends = self.may_send(id);
         let keys: Vec<u64> = self.process(id).sessions.keys().copied().collect();
         for key in keys {

@@ -16,7 +16,8 @@ pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
         | Fact::LeaderSample { .. }
         | Fact::Read { .. } => return None,
         Fact::NodeReceivedData { node, from, data } => {
-            let (sender, sequence) = (&data.from, data.sequence);
+            let sender = &data.from;
+            let sequence = data.sequence;
             let of = data.revision;
             let only = &data.only;
             format!(
@@ -42,7 +43,8 @@ pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
             if events.is_empty() && refused.is_empty() {
                 return None;
             }
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             format!(
                 "node {node} applies {index} of term {term}: {} {}",
                 events.join(", "),

@@ -18,7 +18,8 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(4);
 
 /// Opens many TCP connections and sends nothing on them.
 pub(super) async fn idle(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
-    let (opened, closed) = (Counter::default(), Counter::default());
+    let opened = Counter::default();
+    let closed = Counter::default();
     for node in nodes {
         let ports = [
             (node.http, IDLE_HTTP),
@@ -60,8 +61,10 @@ const SCRAPE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Calls unknown Twirp methods, each with a new name, while scraping the metrics.
 pub(super) async fn method_names(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
-    let (calls, scrapes) = (Counter::default(), Counter::default());
-    let (slowest, largest) = (Counter::default(), Counter::default());
+    let calls = Counter::default();
+    let scrapes = Counter::default();
+    let slowest = Counter::default();
+    let largest = Counter::default();
     for (number, node) in (0..).zip(nodes) {
         tokio::spawn(call_names(number, node.http, calls.clone()));
         let counts = (scrapes.clone(), slowest.clone(), largest.clone());
@@ -148,11 +151,14 @@ const BODY_BYTES: usize = 9_900_000;
 /// Sends slow requests without a token. Each withholds the last byte of a large body, or trickles
 /// its headers or body.
 pub(super) async fn slow_bodies(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
-    let (requests, accepted) = (Counter::default(), Counter::default());
+    let requests = Counter::default();
+    let accepted = Counter::default();
     for node in nodes {
         for number in 0..SLOW_REQUESTS {
             for kind in [Slow::Host, Slow::Headers, Slow::Body] {
-                let (port, requests, accepted) = (node.http, requests.clone(), accepted.clone());
+                let port = node.http;
+                let requests = requests.clone();
+                let accepted = accepted.clone();
                 tokio::spawn(async move {
                     loop {
                         let _ = request_slowly(number, port, kind, &requests, &accepted).await;

@@ -80,7 +80,8 @@ pub(super) async fn fast_sender(nodes: &[Target], time: Duration) -> Result<Vec<
 /// Floods a node with participant updates, each as large as LiveKit allows.
 pub(super) async fn large_writes(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
     let node = nodes.first().context("a node")?;
-    let (changes, bytes) = (Counter::default(), Counter::default());
+    let changes = Counter::default();
+    let bytes = Counter::default();
     let end = Instant::now() + time;
     let mut sessions = 0;
     while Instant::now() < end {

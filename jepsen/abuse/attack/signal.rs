@@ -93,7 +93,8 @@ pub(super) async fn unread_replies(nodes: &[Target], time: Duration) -> Result<V
         for number in 0..NON_READERS * 3 {
             let kind = number % 3;
             let request = [&ping, &signal_ping, &page][kind as usize].repeat(200);
-            let (port, sent) = (node.http, sent.clone());
+            let port = node.http;
+            let sent = sent.clone();
             let identity = format!("non-reader-{index}-{number}");
             let token = token::join("non-reader", &identity, &json!({}));
             tokio::spawn(async move {
@@ -198,14 +199,17 @@ pub(super) async fn large_joins(nodes: &[Target], time: Duration) -> Result<Vec<
         id: 1,
         ..Default::default()
     }));
-    let (joins, refused) = (Counter::default(), Counter::default());
+    let joins = Counter::default();
+    let refused = Counter::default();
     let end = tokio::time::Instant::now() + time;
     let mut tick = tokio::time::interval(Duration::from_secs(1) / JOINS_PER_SECOND);
     for number in 0_u32.. {
         if tick.tick().await > end {
             break;
         }
-        let (offer, joins, refused) = (offer.clone(), joins.clone(), refused.clone());
+        let offer = offer.clone();
+        let joins = joins.clone();
+        let refused = refused.clone();
         let identity = format!("large-{}", number % JOINERS);
         tokio::spawn(async move {
             let token = token::join(ROOM, &identity, &json!({}));
@@ -250,7 +254,8 @@ fn large_offer() -> String {
             formats.join(" ")
         );
         for pair in types.chunks_exact(2) {
-            let (codec, repair) = (pair[0], pair[1]);
+            let codec = pair[0];
+            let repair = pair[1];
             let name = ["VP8", "VP9", "H264", "AV1"][codec as usize / 2 % 4];
             let _ = write!(
                 sdp,

@@ -51,7 +51,8 @@ fn linearizable_with(seed: u64, count: usize, clients: usize, one_in: u64) -> Ve
         effects.push((effect, access));
     }
     effects.sort_by_key(|(effect, _)| effect.unwrap_or(u64::MAX));
-    let (mut version, mut value) = (1, "first".to_owned());
+    let mut version = 1;
+    let mut value = "first".to_owned();
     let mut history = vec![Access {
         write: true,
         value: value.clone(),
@@ -120,7 +121,8 @@ fn detects_a_stale_read() {
     let mut history = linearizable(1, 2000, 10);
     let old = history[history.len() / 2].clone();
     let at = late(&history, false);
-    let (version, value) = (old.version.expect("known"), old.value);
+    let version = old.version.expect("known");
+    let value = old.value;
     history[at].version = Some(version);
     history[at].value = value;
     assert_detects(&history, "a stale read");
@@ -221,7 +223,8 @@ fn detects_a_write_applied_twice() {
 fn reading_a_value_before_its_write_is_invoked_is_a_violation() {
     let mut history = linearizable(8, 2000, 10);
     let at = late(&history, true);
-    let (version, value) = (history[at].version, history[at].value.clone());
+    let version = history[at].version;
+    let value = history[at].value.clone();
     let early = history.len() / 3;
     let read = history[early..]
         .iter()

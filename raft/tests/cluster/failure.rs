@@ -22,7 +22,8 @@ async fn acknowledged_writes_survive_a_leader_crash() {
     for (id, node) in &cluster.nodes {
         for writer in 0..4 {
             let group = node.group.clone();
-            let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
+            let stop = Arc::clone(&stop);
+            let acknowledged = Arc::clone(&acknowledged);
             let prefix = format!("{id}-{writer}");
             let to_be_killed = *id == leader;
             writers.spawn(async move {
@@ -139,7 +140,8 @@ async fn proposal_bound_to_a_term_fails_unless_the_node_leads_that_term() {
     let follower = cluster.follower().await;
     let node = &cluster.nodes[&leader];
     let propose_in_term = |term, name: &str| {
-        let (group, command) = (node.group.clone(), create(name));
+        let group = node.group.clone();
+        let command = create(name);
         node.on(async move { group.propose_in_term(term, request(), command).await })
     };
     let term = node.group.status().term;

@@ -259,7 +259,8 @@ impl Node {
     }
 
     pub(crate) async fn join(&self, seeds: &[String]) -> Result<(), JoinError> {
-        let (group, seeds) = (self.group.clone(), seeds.to_vec());
+        let group = self.group.clone();
+        let seeds = seeds.to_vec();
         self.on(async move { group.join(&seeds).await }).await
     }
 

@@ -33,7 +33,8 @@ async fn nodes_with_different_secrets_replicate_if_each_accepts_both() {
     cluster.grow(2).await;
     cluster.tls = Tls::from_secrets("new", &["old".to_owned()]);
     cluster.start(3).await;
-    let (seeds, third) = ([cluster.nodes[&1].address.clone()], &cluster.nodes[&3]);
+    let seeds = [cluster.nodes[&1].address.clone()];
+    let third = &cluster.nodes[&3];
     third.join(&seeds).await.expect("joins");
     third.propose(create("room")).await.expect("applied");
 }

@@ -26,8 +26,10 @@ async fn check(cluster: &Cluster, id: u64) -> Result<(Image, Vec<NodeId>), Objec
 #[tokio::test]
 async fn removed_node_and_older_copy_of_a_data_directory_are_mismatches() {
     let mut cluster = Cluster::of(4, |_| {}).await;
-    let (leader, id) = (cluster.leader().await, cluster.follower().await);
-    let (data, copy) = (cluster.data(id), cluster.data(9));
+    let leader = cluster.leader().await;
+    let id = cluster.follower().await;
+    let data = cluster.data(id);
+    let copy = cluster.data(9);
     cluster.stop(id).await;
     let copied = Command::new("cp").arg("-r").args([&data, &copy]).status();
     assert!(copied.expect("cp runs").success());

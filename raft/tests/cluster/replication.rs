@@ -52,7 +52,8 @@ async fn concurrent_proposals_are_batched_into_few_entries() {
     let mut writers = tokio::task::JoinSet::new();
     for (id, node) in &cluster.nodes {
         for n in 0..300 {
-            let (group, name) = (node.group.clone(), format!("{id}-{n}"));
+            let group = node.group.clone();
+            let name = format!("{id}-{n}");
             writers.spawn(async move { group.propose(request(), create(&name)).await });
         }
     }

@@ -106,7 +106,8 @@ async fn node_removal_waits_for_the_quorum_to_recover() {
     let mut cluster = Cluster::of(3, |_| {}).await;
     let leader = cluster.leader().await;
     let mut others = (1..=3).filter(|id| *id != leader);
-    let (removed, away) = (others.next().expect("two"), others.next().expect("two"));
+    let removed = others.next().expect("two");
+    let away = others.next().expect("two");
     loop {
         cluster.kill(away);
         let group = cluster.nodes[&leader].group.clone();

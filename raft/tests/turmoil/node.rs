@@ -198,7 +198,9 @@ async fn watch(shared: Arc<Shared>, node: u64, group: Group) {
         checker.state(node, index, &applied.state);
     }
     let mut feed = group.feed();
-    let (mut last, mut index, mut at) = (feed.start().revision, applied.log_index, applied.at);
+    let mut last = feed.start().revision;
+    let mut index = applied.log_index;
+    let mut at = applied.at;
     loop {
         match feed.next().await {
             Ok(change) => {
@@ -214,7 +216,9 @@ async fn watch(shared: Arc<Shared>, node: u64, group: Group) {
                         change.revision
                     ));
                 }
-                (last, index, at) = (change.revision, Some(change.log_index), change.at);
+                last = change.revision;
+                index = Some(change.log_index);
+                at = change.at;
                 checker.state(node, change.log_index, &change.state);
                 checker.note(format_args!(
                     "{node}: {} {}",

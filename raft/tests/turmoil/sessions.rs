@@ -41,7 +41,8 @@ const PING: Duration = Duration::from_secs(4);
 
 /// Registers a node and starts its clients.
 pub(crate) fn begin(shared: &Arc<Shared>, node: u64, group: &Group) {
-    let (shared, group) = (Arc::clone(shared), group.clone());
+    let shared = Arc::clone(shared);
+    let group = group.clone();
     tokio::spawn(async move {
         let boot = BootId(rand::random());
         while !register(node, boot, &group).await {
@@ -264,7 +265,8 @@ impl Client {
             4 | 5 => {
                 if let Some((sid, muted)) = self.tracks.iter_mut().next() {
                     *muted = !*muted;
-                    let (sid, muted) = (sid.clone(), *muted);
+                    let sid = sid.clone();
+                    let muted = *muted;
                     self.send_request(RequestMessage::Mute(proto::MuteTrackRequest { sid, muted }));
                 }
             }

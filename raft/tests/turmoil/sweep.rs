@@ -59,7 +59,8 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn new(seed: u64, outcome: &Outcome, cpu: Duration) -> Self {
-        let (stats, disk) = (&outcome.stats, &outcome.disk);
+        let stats = &outcome.stats;
+        let disk = &outcome.disk;
         let mut named: BTreeMap<String, u64> = [
             ("writes", stats.writes),
             ("writes of unknown outcome", stats.unknown),
@@ -196,7 +197,8 @@ fn sweep(
     let (sender, reports) = mpsc::channel();
     thread::scope(|scope| {
         for _ in 0..jobs {
-            let (sender, waiting) = (sender.clone(), &waiting);
+            let sender = sender.clone();
+            let waiting = &waiting;
             scope.spawn(move || {
                 loop {
                     let next = waiting
@@ -308,7 +310,8 @@ fn child(seed: u64, seconds: u64, options: &Options, more: &[&str]) -> Report {
 /// Prints the totals. Returns true if no seed failed and the required coverage was reached.
 fn summary(reports: &[Report]) -> bool {
     let mut stats: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut simulated, mut cpu) = (0, 0);
+    let mut simulated = 0;
+    let mut cpu = 0;
     for report in reports {
         simulated += report.simulated_ms;
         cpu += report.cpu_ms;

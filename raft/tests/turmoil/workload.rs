@@ -301,7 +301,9 @@ fn finish(shared: &Shared, write: &mut Write, answer: Option<Result<Reply, Propo
     let checker = &shared.checker;
     let mut state = shared.workload.state();
     state.in_flight.remove(&write.number);
-    let (number, register, value) = (write.number, &write.register, &write.value);
+    let number = write.number;
+    let register = &write.register;
+    let value = &write.value;
     match answer {
         Some(Ok(reply)) => {
             checker.note(format_args!("w{number} is version {}", reply.version.0));

@@ -210,7 +210,8 @@ impl World<'_> {
             }
             Fault::SlowDisk(target, millis) => {
                 let node = self.resolve(*target);
-                let (least, most) = (millis.start, millis.end);
+                let least = millis.start;
+                let most = millis.end;
                 self.shared.disks[&node]
                     .set_latency(Duration::from_millis(least), Duration::from_millis(most));
                 self.undo.push((until, Undo::Disk(node)));

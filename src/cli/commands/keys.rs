@@ -25,7 +25,8 @@ fn text(letters: usize) -> String {
 mod tests {
     #[test]
     fn generated_keys_have_the_requested_length_and_differ() {
-        let (one, two) = (super::text(44), super::text(44));
+        let one = super::text(44);
+        let two = super::text(44);
         assert_eq!(one.len(), 44);
         assert_ne!(one, two);
     }

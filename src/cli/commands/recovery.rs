@@ -36,7 +36,8 @@ pub(super) struct RestoreArgs {
 }
 
 pub(super) fn backup(args: &FileArgs) -> anyhow::Result<()> {
-    let (config, path) = (args.config.load(&[])?, args.file.display());
+    let config = args.config.load(&[])?;
+    let path = args.file.display();
     ensure!(!args.file.exists(), "{path} exists: choose a new name");
     let admin = super::cluster::admin_args(&config, &["status"])?;
     let bytes = runtime()?.block_on(super::admin::download_backup(&admin))?;
@@ -68,8 +69,10 @@ fn write_durably(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 }
 
 pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
-    let (args, accepts_other_secret) = (&args.backup, args.accept_other_secret);
-    let (config, path) = (args.config.load(&[])?, args.file.display());
+    let accepts_other_secret = args.accept_other_secret;
+    let args = &args.backup;
+    let config = args.config.load(&[])?;
+    let path = args.file.display();
     telemetry::start_logging("warn", false)?;
     let bytes = fs::read(&args.file).with_context(|| format!("cannot read {path}"))?;
     let backup = Backup::decode(&bytes).with_context(|| format!("cannot restore {path}"))?;

@@ -27,7 +27,8 @@ pub(super) async fn delay_tcp(listener: TcpListener, to: u16) -> io::Result<()> 
             let mut node = TcpStream::connect((Ipv4Addr::LOCALHOST, to)).await?;
             caller.set_nodelay(true)?;
             node.set_nodelay(true)?;
-            let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), node.split());
+            let (from_caller, to_caller) = caller.split();
+            let (from_node, to_node) = node.split();
             tokio::select! {
                 ended = copy_delayed(from_caller, to_node) => ended,
                 ended = copy_delayed(from_node, to_caller) => ended,

@@ -130,7 +130,8 @@ impl Reports {
 
     /// Counts a viewer that has joined or resumed on `shard`.
     pub fn add(&mut self, shard: u16, arrival: Arrival) {
-        let (viewers, shard) = (&mut self.own.viewers, usize::from(shard));
+        let viewers = &mut self.own.viewers;
+        let shard = usize::from(shard);
         viewers.resize(viewers.len().max(shard + 1), 0);
         viewers[shard] += 1;
         self.has_changed = true;
@@ -355,7 +356,8 @@ impl Reports {
             return None;
         }
         self.sent.viewers.clone_from(&report.viewers);
-        (self.sent.broadcasts, self.sent_at) = (report.broadcasts, Some(now));
+        self.sent.broadcasts = report.broadcasts;
+        self.sent_at = Some(now);
         Some(report)
     }
 
@@ -423,7 +425,8 @@ mod tests {
 
     #[test]
     fn node_reports_changes_each_second_and_an_unchanged_count_every_five() {
-        let (world, start) = (World::new(), Instant::now());
+        let world = World::new();
+        let start = Instant::now();
         let mut reports = Reports::new(NodeId(1));
         let tick = |reports: &mut Reports, second| {
             reports.tick(start + INTERVAL * second, &world.state, room(&world))
@@ -444,7 +447,8 @@ mod tests {
 
     #[test]
     fn viewer_that_moves_between_nodes_counts_as_a_change() {
-        let (mut reports, now) = (Reports::new(NodeId(1)), Instant::now());
+        let mut reports = Reports::new(NodeId(1));
+        let now = Instant::now();
         reports.handle_report(now, NodeId(2), &[1], [0; 2]);
         assert!(reports.take_changed());
         reports.handle_report(now, NodeId(2), &[1], [0; 2]);
@@ -456,7 +460,8 @@ mod tests {
 
     #[test]
     fn count_includes_only_the_audience_nodes() {
-        let (mut world, now) = (World::new(), Instant::now());
+        let mut world = World::new();
+        let now = Instant::now();
         set_audience_node(&mut world, 2, true);
         let mut reports = Reports::new(NodeId(1));
         reports.add(0, ARRIVAL);
@@ -472,7 +477,8 @@ mod tests {
 
     #[test]
     fn nodes_share_the_chat_rate_in_proportion_to_their_own_rates() {
-        let (world, start) = (World::new(), Instant::now());
+        let world = World::new();
+        let start = Instant::now();
         let mut nodes = [1, 2].map(|id| Reports::new(NodeId(id)));
         let mut admitted = [0; 2];
         for second in 0..200 {
@@ -482,7 +488,8 @@ mod tests {
                     .filter(|_| nodes[at].admit_broadcast(1, false, 5))
                     .count();
                 let report = nodes[at].tick(now, &world.state, room(&world));
-                let (from, rate) = (nodes[at].node, report.expect("has a rate").broadcasts);
+                let from = nodes[at].node;
+                let rate = report.expect("has a rate").broadcasts;
                 nodes[1 - at].handle_report(now, from, &[], rate);
             }
         }
@@ -495,7 +502,8 @@ mod tests {
 
     #[test]
     fn lossy_packets_get_only_the_rate_that_reliable_ones_leave() {
-        let (world, start) = (World::new(), Instant::now());
+        let world = World::new();
+        let start = Instant::now();
         let mut reports = Reports::new(NodeId(1));
         for second in 0..20 {
             let lossy = (0..100)
@@ -509,7 +517,8 @@ mod tests {
 
     #[test]
     fn packet_rate_follows_the_shard_with_the_most_viewers() {
-        let (world, now) = (World::new(), Instant::now());
+        let world = World::new();
+        let now = Instant::now();
         let mut reports = Reports::new(NodeId(1));
         for (shards, rate) in [([90, 90], 100..112), ([10, 980], 10..11), ([9000, 0], 4..5)] {
             reports.handle_report(now, NodeId(2), &shards, [0; 2]);

@@ -267,7 +267,8 @@ impl ViewerWebhooks {
 
     /// Returns the changes to send since the last call, by recipient. A new standby gets everything.
     pub fn take_changes(&mut self, state: &State) -> Vec<(Process, Vec<Change>)> {
-        let (mut messages, mut all) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut all = Vec::new();
         let current = (self.present.clone(), self.outbox.queues.clone());
         let (mut present, mut queues) = std::mem::replace(&mut self.copied, current);
         if self.standby.is_none_or(|standby| !serves(state, standby)) {

@@ -22,7 +22,8 @@ struct Region {
 impl Region {
     /// Creates one node per letter of `zones`, in that zone. The first `voters` vote, and 1 leads.
     fn new(voters: usize, zones: &str) -> Self {
-        let (mut state, mut members) = (State::default(), BTreeMap::new());
+        let mut state = State::default();
+        let mut members = BTreeMap::new();
         for (id, zone) in (1..).zip(zones.chars()) {
             let mut record = node(id);
             record.zone = Some(zone.into());
@@ -81,7 +82,8 @@ impl Region {
                     }
                 }
                 Some(MembershipChange::TransferLeader(to)) => {
-                    (membership.leader, membership.term) = (to, membership.term + 1);
+                    membership.leader = to;
+                    membership.term += 1;
                 }
                 Some(MembershipChange::RemoveLearner(id)) => drop(membership.members.remove(&id)),
                 Some(MembershipChange::RemoveRecord(id)) => drop(self.state.nodes.remove(&id)),

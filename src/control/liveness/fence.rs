@@ -181,7 +181,8 @@ impl Guard {
     /// Returns when this node last had contact with a majority of voters. Returns `Contact::None`
     /// if the Raft leader has been unreachable for too long.
     fn contact(&mut self, view: &View<'_>) -> Contact {
-        let (node, now) = (self.config.node, view.now);
+        let node = self.config.node;
+        let now = view.now;
         let liveness = view.liveness.all();
         let is_dead = |id: NodeId| liveness.get(&id).is_some_and(|peer| peer.is_gone(now));
         let voters = view.voters.iter();

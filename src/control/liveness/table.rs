@@ -468,7 +468,9 @@ mod tests {
 
     #[test]
     fn cluster_counts_as_stable_only_if_all_nodes_answer_pings_and_this_node_has_not_stalled() {
-        let (start, ms, node) = (Instant::now(), Duration::from_millis, NodeId(2));
+        let start = Instant::now();
+        let ms = Duration::from_millis;
+        let node = NodeId(2);
         let is_steady = |table: &LivenessTable, at| table.is_steady(start + ms(at), ms(150));
         let answer = |table: &mut LivenessTable, at| {
             let at = start + ms(at);
@@ -496,7 +498,8 @@ mod tests {
     /// Builds a liveness table in which node 2 answered pings at 0 and 200 ms, and acknowledged a
     /// ping reply at `confirmed` ms.
     fn taking_turns(start: Instant, confirmed: u64) -> LivenessTable {
-        let (node, at) = (NodeId(2), |ms| start + Duration::from_millis(ms));
+        let node = NodeId(2);
+        let at = |ms| start + Duration::from_millis(ms);
         let mut table = LivenessTable::default();
         table.insert(node, start);
         table.record_reply(node, BootId(7), at(0), HealthFault::None, at(0));
@@ -519,7 +522,8 @@ mod tests {
 
     #[test]
     fn node_skips_a_ping_only_while_it_and_the_other_node_ping_each_other_alternately() {
-        let (start, node) = (Instant::now(), NodeId(2));
+        let start = Instant::now();
+        let node = NodeId(2);
         let at = |ms| start + Duration::from_millis(ms);
         let skips = |table: &LivenessTable, ms| table.peers[&node].may_skip_ping(INTERVAL, at(ms));
         assert!(skips(&taking_turns(start, 100), 300));
@@ -543,7 +547,8 @@ mod tests {
 
     #[test]
     fn peer_ack_counts_toward_the_node_lease_only_if_the_peer_recently_answered_a_ping() {
-        let (start, node) = (Instant::now(), NodeId(2));
+        let start = Instant::now();
+        let node = NodeId(2);
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = taking_turns(start, 100);
         table.record_broken_stream(node, at(250));
@@ -579,7 +584,8 @@ mod tests {
 
     #[test]
     fn idle_node_resumes_pings_shortly_before_the_pause_allowed_by_its_peer_ends() {
-        let (start, node) = (Instant::now(), NodeId(2));
+        let start = Instant::now();
+        let node = NodeId(2);
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = in_grace_period(start);
         table.begin_grace(node, start, IDLE_GRACE * 100);
@@ -591,7 +597,8 @@ mod tests {
 
     #[test]
     fn paused_liveness_pings_restart_on_client_join_indirect_ping_or_node_connection_failure() {
-        let (start, node) = (Instant::now(), NodeId(2));
+        let start = Instant::now();
+        let node = NodeId(2);
         let mut tables = [
             in_grace_period(start),
             in_grace_period(start),
@@ -608,7 +615,8 @@ mod tests {
 
     #[test]
     fn node_keeps_pinging_an_unhealthy_node_even_when_the_region_has_no_participants() {
-        let (start, node) = (Instant::now(), NodeId(2));
+        let start = Instant::now();
+        let node = NodeId(2);
         let mut table = in_grace_period(start);
         assert!(table.wants_grace(INTERVAL) && !table.wants_grace(INTERVAL * 10));
         let next = start + IDLE_GRACE;
@@ -619,7 +627,8 @@ mod tests {
 
     #[test]
     fn agreed_pause_in_pings_between_idle_nodes_does_not_count_toward_the_failure_timeout() {
-        let (start, node) = (Instant::now(), NodeId(2));
+        let start = Instant::now();
+        let node = NodeId(2);
         let silence = |table: &LivenessTable| {
             table.silence(&table.peers[&node], start + IDLE_GRACE + INTERVAL)
         };

@@ -24,7 +24,8 @@ fn export(site: &Site) -> Batch {
 
 /// Imports region `from` into region `to`. Returns the number of log entries written.
 fn replicate(sites: &mut [Site], from: usize, to: usize) -> usize {
-    let (name, batch) = (sites[from].name.clone(), export(&sites[from]));
+    let name = sites[from].name.clone();
+    let batch = export(&sites[from]);
     sites[to]
         .import(Instant::now(), &name, batch)
         .expect("is taken")
@@ -270,7 +271,9 @@ fn room_closed_by_other_regions_returns_after_a_partition_but_not_after_a_region
 #[test]
 fn region_rejects_an_export_that_skips_revisions_is_stale_or_is_from_the_wrong_raft_group() {
     let mut sites = regions_with_participant();
-    let (now, name, old) = (Instant::now(), sites[0].name.clone(), export(&sites[0]));
+    let now = Instant::now();
+    let name = sites[0].name.clone();
+    let old = export(&sites[0]);
     sites[0].done(join("r", "b", 1));
     let between = sites[0].state.clone();
     sites[0].done(join("r", "c", 1));
@@ -535,7 +538,8 @@ proptest! {
     #[test]
     fn region_failure_reassigns_max_participants_checks_only_if_that_region_performed_them(room in "[a-z]{1,8}", lost in 1..5_u8) {
         let mut site = Site::cluster(5).swap_remove(0);
-        let (room, lost) = (room.into(), format!("r{lost}"));
+        let room = room.into();
+        let lost = format!("r{lost}");
         let before = site.state.home_region(&room).cloned().expect("one serves");
         site.done(status(&lost, 1, RegionStatus::Lost));
         prop_assert_eq!(site.state.home_region(&room) == Some(&before), before.as_str() != lost);

@@ -103,7 +103,9 @@ fn relay_link_is_replaced_when_the_peer_node_restarts_and_closed_when_it_is_remo
 
 #[test]
 fn subscribers_on_the_same_remote_node_share_one_relay_until_the_last_leaves() {
-    let (mut origin, mut receiver, mut other) = (Log::new(1), Log::new(2), Log::new(3));
+    let mut origin = Log::new(1);
+    let mut receiver = Log::new(2);
+    let mut other = Log::new(3);
     for log in [&mut origin, &mut receiver, &mut other] {
         assert_eq!(log.join("a", 1), NOTHING);
         assert_eq!(log.publish("a"), NOTHING, "no remote subscriber");
@@ -129,7 +131,8 @@ fn subscribers_on_the_same_remote_node_share_one_relay_until_the_last_leaves() {
 
 #[test]
 fn relays_stop_when_their_publisher_leaves() {
-    let (mut origin, mut receiver) = (Log::new(1), Log::new(2));
+    let mut origin = Log::new(1);
+    let mut receiver = Log::new(2);
     for log in [&mut origin, &mut receiver] {
         log.join("a", 1);
         log.join("b", 2);

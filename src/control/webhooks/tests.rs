@@ -42,8 +42,11 @@ fn run_timed(
 ) -> Run {
     let start = Instant::now();
     let queued_at = |number| start + Duration::from_millis(number * interval_ms);
-    let (mut delivery, mut run, mut now) = (Delivery::new(512), Run::default(), start);
-    let (mut events, mut future) = (Map::new(), (0..count).peekable());
+    let mut delivery = Delivery::new(512);
+    let mut run = Run::default();
+    let mut now = start;
+    let mut events = Map::new();
+    let mut future = (0..count).peekable();
     let mut open = BTreeSet::new();
     while (now - start).as_secs() < 7200 {
         while let Some(number) = future.next_if(|number| queued_at(*number) <= now) {

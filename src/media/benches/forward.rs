@@ -171,7 +171,8 @@ impl Bench {
         }
         self.packet[17..19].copy_from_slice(&self.sequence.to_be_bytes());
         let [high, low] = (self.timestamp as u16 | 0x8000).to_be_bytes();
-        let (start, end) = (u8::from(is_start), u8::from(is_end));
+        let start = u8::from(is_start);
+        let end = u8::from(is_end);
         let descriptor = if self.codec == Codec::Vp9 {
             let has_structure = is_key && is_start && layer == 0;
             let flags = if is_key { 0xb0 } else { 0xf1 } | u8::from(has_structure) << 1;

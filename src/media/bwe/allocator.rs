@@ -266,10 +266,8 @@ mod tests {
     fn screen_share_then_priority_then_size_decide() {
         let camera = Settings::default();
         let screen = with(|settings| settings.is_screen_share = true);
-        let (first, large) = (
-            with(|settings| settings.priority = 1),
-            with(|settings| settings.pixels = 9),
-        );
+        let first = with(|settings| settings.priority = 1);
+        let large = with(|settings| settings.pixels = 9);
         assert_eq!(
             layers(&[first, screen], Mode::Share, 1_650),
             [Some((0, 1)), Some((2, 2))]
@@ -290,10 +288,8 @@ mod tests {
 
     #[test]
     fn track_pauses_only_if_its_lowest_layer_does_not_fit_and_the_client_allows_it() {
-        let (camera, never) = (
-            Settings::default(),
-            with(|settings| settings.never_pauses = true),
-        );
+        let camera = Settings::default();
+        let never = with(|settings| settings.never_pauses = true);
         assert_eq!(layers(&[camera], Mode::Downgrade, 25), [Some((0, 0))]);
         assert_eq!(
             layers(&[camera, never], Mode::Downgrade, 24),

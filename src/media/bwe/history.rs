@@ -131,7 +131,8 @@ impl History {
             is_reported: false,
         };
         self.first_sent.get_or_insert(now);
-        (self.next, self.last_at) = (number + 1, at);
+        self.next = number + 1;
+        self.last_at = at;
         self.bytes += size;
         number as u16
     }
@@ -163,7 +164,9 @@ impl History {
     /// time. Ignores packets that are no longer kept, or that a previous home sent.
     pub(super) fn read(&mut self, packet: &[u8]) -> Result<Option<Vec<PacketResult>>, Discard> {
         let oldest = self.oldest();
-        let (mut results, mut number, mut is_possible) = (Vec::new(), None, true);
+        let mut results = Vec::new();
+        let mut number = None;
+        let mut is_possible = true;
         let mut offset = self.offset;
         let is_valid = twcc::read(packet, |sequence, arrival| {
             let extended = number.map_or_else(|| extend_16(self.next, sequence), |last| last + 1);
@@ -181,7 +184,8 @@ impl History {
             });
             if delay.is_some_and(|delay| delay.abs() > DELAY_US_MAX) {
                 // The client's clock may have jumped, so the next feedback sets a new offset.
-                (is_possible, self.offset) = (false, None);
+                is_possible = false;
+                self.offset = None;
             }
             results.push(PacketResult {
                 number: extended,
@@ -218,7 +222,8 @@ mod tests {
     use crate::rtp::twcc::Arrivals;
 
     fn feedback(arrivals: &[(u16, u64)]) -> Vec<u8> {
-        let (mut recorded, mut buffer) = (Arrivals::default(), [0; 1_200]);
+        let mut recorded = Arrivals::default();
+        let mut buffer = [0; 1_200];
         arrivals
             .iter()
             .for_each(|(number, at)| recorded.record(*number, *at));

@@ -80,7 +80,8 @@ impl Prober {
 
     /// Forgets the last result, because the subscriber has all the layers that it wants.
     pub(super) fn forget_limit(&mut self) {
-        (self.has_passed, self.pause) = (None, PAUSE_MIN);
+        self.has_passed = None;
+        self.pause = PAUSE_MIN;
     }
 
     /// Returns whether a probe is under way, and the last one has passed.
@@ -149,7 +150,8 @@ impl Prober {
     pub(super) fn cancel(&mut self, now: Instant) {
         self.cluster = None;
         self.has_passed = Some(false);
-        (self.next_at, self.pause) = (now + PAUSE_MAX / 2, PAUSE_MAX);
+        self.next_at = now + PAUSE_MAX / 2;
+        self.pause = PAUSE_MAX;
     }
 
     /// Returns whether the probe is behind its rate. The caller then sends one padding packet, and
@@ -178,7 +180,8 @@ impl Prober {
         let is_complete =
             requested.is_some() && packets >= PACKETS_MIN && now >= cluster.started_at + DURATION;
         if is_complete || is_too_long {
-            (cluster.numbers.end, cluster.due) = (history.next(), None);
+            cluster.numbers.end = history.next();
+            cluster.due = None;
         } else {
             cluster.due = Some(ahead_until.clamp(now + SLICE, now + DURATION));
         }

@@ -314,7 +314,8 @@ impl Engine {
         let Some(entry) = self.tracks.get(&track.sid) else {
             return;
         };
-        let (formats, is_stereo) = (entry.formats, entry.is_stereo);
+        let formats = entry.formats;
+        let is_stereo = entry.is_stereo;
         let subscribers = entry.subscribers.clone();
         for (id, stream) in subscribers {
             if let Some(peer) = self.peers.get_mut(&id) {

@@ -195,7 +195,8 @@ impl Peer {
         rng: &mut impl Rng,
     ) -> Result<Self, String> {
         let transport = transport_config(config, role, negotiated_channels, quirks);
-        let (offer, answer) = (descriptions.0.take_text(), descriptions.1.take_text());
+        let offer = descriptions.0.take_text();
+        let answer = descriptions.1.take_text();
         let negotiation = Negotiation::restore_with_ssrcs(
             now,
             role,

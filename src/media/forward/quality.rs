@@ -76,7 +76,8 @@ impl QualityMeter {
                 RISE_PERCENT
             };
             self.score = ConnectionQuality::new((score + change * percent / 100) as u8);
-            (self.sum, self.samples) = (0, 0);
+            self.sum = 0;
+            self.samples = 0;
         }
         let is_silent = !std::mem::take(&mut self.is_heard) && expects_media;
         self.silent_samples = if is_silent {

@@ -301,7 +301,8 @@ impl Subscription {
         };
         self.cold.history.clear();
         self.segment = Segment::empty();
-        (self.layer, self.is_catching_up) = (NO_LAYER, false);
+        self.layer = NO_LAYER;
+        self.is_catching_up = false;
         self.cold.section = section.cloned();
         if let Some(section) = section {
             let delay = self.settings.playout_delay;
@@ -374,7 +375,8 @@ impl Subscription {
     pub fn pause(&mut self) {
         if self.layer != NO_LAYER {
             self.close_segment();
-            (self.layer, self.is_catching_up) = (NO_LAYER, false);
+            self.layer = NO_LAYER;
+            self.is_catching_up = false;
         }
     }
 
@@ -674,7 +676,8 @@ impl Subscription {
         self.layer = layer;
         self.temporal = TemporalFilter::default();
         self.segment = segment;
-        (self.next, self.is_catching_up) = (start, false);
+        self.next = start;
+        self.is_catching_up = false;
         Some(first)
     }
 
@@ -707,8 +710,8 @@ impl Subscription {
     }
 
     fn by_clocks(&self, first: &StoredPacket, stream: &Stream, before: &Stream) -> Option<u32> {
-        let (new, old): (&SenderClock, &SenderClock) =
-            (stream.clock.as_ref()?, before.clock.as_ref()?);
+        let new: &SenderClock = stream.clock.as_ref()?;
+        let old: &SenderClock = before.clock.as_ref()?;
         if before.generation != self.segment.generation || before.clock_rate != stream.clock_rate {
             return None;
         }

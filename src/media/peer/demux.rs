@@ -58,7 +58,8 @@ mod tests {
     fn datagram(first: u8, second: u8, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
         if let [a, b, ..] = bytes.as_mut_slice() {
-            (*a, *b) = (first, second);
+            *a = first;
+            *b = second;
         }
         bytes
     }

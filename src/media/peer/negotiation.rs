@@ -674,7 +674,8 @@ impl Negotiation {
                     _ => None,
                 });
             if let Some((_, position)) = free.min() {
-                let (ssrc, rtx_ssrc) = (self.fresh_ssrc(rng), self.fresh_ssrc(rng));
+                let ssrc = self.fresh_ssrc(rng);
+                let rtx_ssrc = self.fresh_ssrc(rng);
                 let sub = &self.subscriptions[index];
                 self.sections[position].slot = Slot::Bound(Assignment {
                     track: sub.track.clone(),
@@ -730,7 +731,8 @@ impl Subscription {
     fn set_formats(&mut self, formats: Formats) -> bool {
         let is_changed = formats.primary.is_some() && formats != self.formats;
         if is_changed {
-            (self.formats, self.format) = (formats, formats.primary);
+            self.formats = formats;
+            self.format = formats.primary;
         }
         is_changed
     }

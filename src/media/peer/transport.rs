@@ -443,7 +443,8 @@ impl Transport {
 
     /// Discards all observations of the network path.
     pub fn reset_path_monitor(&mut self) {
-        (*self.monitor, self.path_event) = (PathMonitor::default(), None);
+        *self.monitor = PathMonitor::default();
+        self.path_event = None;
     }
 
     /// Applies the transport parameters from the client's SDP.

@@ -59,10 +59,8 @@ impl RateMeter {
         let Some(elapsed) = elapsed.filter(|elapsed| *elapsed >= WINDOW) else {
             return;
         };
-        let (bytes, frames) = (
-            std::mem::take(&mut self.bytes),
-            std::mem::take(&mut self.frames),
-        );
+        let bytes = std::mem::take(&mut self.bytes);
+        let frames = std::mem::take(&mut self.frames);
         if bytes == [0; TEMPORAL_LAYERS_MAX] {
             self.since = None;
             return;

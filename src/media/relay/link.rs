@@ -48,7 +48,8 @@ impl Local<'_> {
     #[must_use]
     pub const fn towards(mut self, node: NodeId) -> Self {
         if node.0 > NODE_ID_MAX {
-            (self.end.node, self.shard) = (sibling(self.shard), 0);
+            self.end.node = sibling(self.shard);
+            self.shard = 0;
         }
         self
     }

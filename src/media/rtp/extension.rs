@@ -34,7 +34,8 @@ pub fn append(packet: &mut [u8], mut end: usize, added: &[Option<(u8, &[u8])>]) 
     } else {
         let mut copy = [0; ELEMENTS_LEN_MAX];
         copy[..end - ELEMENTS_AT].copy_from_slice(&packet[ELEMENTS_AT..end]);
-        (end, profile) = (ELEMENTS_AT, PROFILE_TWO_BYTE);
+        end = ELEMENTS_AT;
+        profile = PROFILE_TWO_BYTE;
         for (id, value) in elements(PROFILE_ONE_BYTE, &copy) {
             end = put(packet, end, &[id, value.len() as u8], value);
         }
@@ -56,7 +57,8 @@ pub fn append(packet: &mut [u8], mut end: usize, added: &[Option<(u8, &[u8])>]) 
 
 #[inline]
 fn put(packet: &mut [u8], at: usize, head: &[u8], value: &[u8]) -> usize {
-    let (start, end) = (at + head.len(), at + head.len() + value.len());
+    let start = at + head.len();
+    let end = at + head.len() + value.len();
     packet[at..start].copy_from_slice(head);
     packet[start..end].copy_from_slice(value);
     end

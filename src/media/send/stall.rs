@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn pause_doubles_while_stalls_repeat() {
-        let (mut now, mut stall) = (crate::test_epoch(), Stall::default());
+        let mut now = crate::test_epoch();
+        let mut stall = Stall::default();
         for (pause_ms, steady_ms) in [(500, 0), (1_000, 9_000), (2_000, 10_000), (500, 0)] {
             assert!(stall.begin(now) && !stall.begin(now));
             now += Duration::from_millis(pause_ms);

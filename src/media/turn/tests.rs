@@ -163,7 +163,8 @@ fn turn_allocate_fails_with_bad_credentials_or_an_existing_allocation() {
         (["anna", "right", "fresh"], true, Some(ExpiredCredentials)),
         (["anna", "right", "fresh"], false, None),
     ] {
-        (client.login, client.node.has_expired) = (login, has_expired);
+        client.login = login;
+        client.node.has_expired = has_expired;
         assert_eq!(client.allocate(), error);
         assert_eq!(client.session.deadline().is_some(), error.is_none());
     }

@@ -144,7 +144,8 @@ impl State {
         let view = self.job(id).ok_or(Rejection::DispatchNotFound)?;
         let scheduler = Scheduler::new(self, context, (view.room, view.dispatch_id), view.dispatch);
         let dispatch = scheduler.update(view.job, worker, update)?;
-        let (room, id) = (view.room.name.clone(), view.dispatch_id.clone());
+        let room = view.room.name.clone();
+        let id = view.dispatch_id.clone();
         self.put_dispatch(context, &room, &id, Some(dispatch));
         context.to_schedule.insert(room);
         Ok(())
@@ -420,7 +421,8 @@ impl State {
 
     /// Runs the agent job scheduler for the rooms that a successful command affects.
     pub(super) fn schedule(&mut self, context: &mut Context<'_>, command: &Command) {
-        let (mut created, mut checks_workers) = (Vec::new(), context.schedules_all);
+        let mut created = Vec::new();
+        let mut checks_workers = context.schedules_all;
         for event in &*context.events {
             match event {
                 Event::NodeChanged(_) | Event::NodeRemoved(_) => checks_workers = true,

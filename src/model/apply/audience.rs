@@ -262,7 +262,8 @@ impl Room {
         let mut room = self.clone();
         room.participants.insert(Arc::clone(viewer));
         *room.homes.entry(viewer.home).or_default() += 1;
-        let (mut state, mut events) = (State::default(), Vec::new());
+        let mut state = State::default();
+        let mut events = Vec::new();
         state.rooms.insert(self.name.clone(), Arc::new(room));
         let mut reply = state.run(&mut Context::new(at, &mut events), command)?;
         reply.version = self.version;

@@ -235,7 +235,8 @@ mod tests {
         let deleted = change(&mut publishing(), 2, CatalogCommand::Delete(key()));
         for (winner, loser) in [(&late, &early), (&deleted, &late)] {
             for order in [[winner, loser], [loser, winner]] {
-                let (mut state, mut events) = (publishing(), Vec::new());
+                let mut state = publishing();
+                let mut events = Vec::new();
                 for record in order {
                     state.merge_entry(&mut Context::new(UnixMillis(10), &mut events), record);
                 }

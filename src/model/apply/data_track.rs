@@ -22,7 +22,8 @@ impl State {
         change: &DataTrackChange,
     ) -> Result<Reply, Rejection> {
         let (room, before) = self.session(name, identity, sid)?;
-        let (before, mut after) = (Arc::clone(before), Participant::clone(before));
+        let mut after = Participant::clone(before);
+        let before = Arc::clone(before);
         match change {
             DataTrackChange::Publish(handle, track, tracks_max) => {
                 if !before.permission.can_publish_data {

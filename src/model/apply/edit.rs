@@ -94,9 +94,11 @@ impl Edit<'_> {
         identity: &Identity,
         change: impl FnOnce(&mut Participant),
     ) -> Arc<Participant> {
-        let (mut deadline, mut had_seat) = (None, false);
+        let mut deadline = None;
+        let mut had_seat = false;
         let changed = self.room.participants.update(identity, |participant| {
-            (deadline, had_seat) = (participant.activate_by, participant.needs_seat());
+            deadline = participant.activate_by;
+            had_seat = participant.needs_seat();
             change(participant);
         });
         let changed = changed.expect("the caller looked it up");
@@ -207,7 +209,8 @@ impl Edit<'_> {
             .publishers
             .insert(track.sid.clone(), identity.clone());
         let is_routed = track.announced || before.is_some();
-        let (event_publisher, event_track) = (Arc::clone(&publisher), Arc::clone(&track));
+        let event_publisher = Arc::clone(&publisher);
+        let event_track = Arc::clone(&track);
         self.push(match before {
             None => RoomEvent::TrackPublished {
                 publisher: event_publisher,
@@ -262,7 +265,8 @@ impl Edit<'_> {
         let Some(close_at) = self.room.close_at else {
             return;
         };
-        let (after, created_at) = (&self.room.options, self.room.created_at.0);
+        let after = &self.room.options;
+        let created_at = self.room.created_at.0;
         let is_unused = close_at.0 == created_at.saturating_add(before.empty_timeout_ms);
         let (since, timeout) = if is_unused {
             (created_at, after.empty_timeout_ms)

@@ -19,7 +19,8 @@ impl State {
             .cloned()
             .collect();
         let mut late: BTreeMap<RoomName, Vec<Identity>> = BTreeMap::new();
-        let (mut rooms, mut participants) = (0, 0);
+        let mut rooms = 0;
+        let mut participants = 0;
         for due in due {
             match due {
                 Due::Participant(room, identity) => late.entry(room).or_default().push(identity),

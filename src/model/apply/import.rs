@@ -348,7 +348,8 @@ impl State {
             }
             None if !is_alive || self.rooms.len() >= limit::ROOMS_MAX => false,
             None => {
-                let (sid, options) = (header.sid.clone(), header.options.clone());
+                let sid = header.sid.clone();
+                let options = header.options.clone();
                 let mut room = Room::new(name.clone(), sid, options, header.created_at);
                 room.metadata.clone_from(&header.metadata);
                 room.written = Some(Arc::new(header.stamps.clone()));
@@ -364,7 +365,8 @@ impl State {
     /// Merges another region's sid, options and metadata for a room into the local room. The older
     /// room's sid wins. For options and metadata, the later write wins.
     fn merge_room(&mut self, context: &mut Context<'_>, room: &Room, header: &RoomHeader) -> bool {
-        let (mut ours, theirs) = (room.stamps(), &header.stamps);
+        let mut ours = room.stamps();
+        let theirs = &header.stamps;
         let takes_sid = (header.created_at, &header.sid) < (room.created_at, &room.sid);
         let takes_options =
             (theirs.options.rank(), &header.options) > (ours.options.rank(), &room.options);

@@ -77,7 +77,8 @@ impl<'a, 'events> Scheduler<'a, 'events> {
 
     /// Creates missing jobs, and advances the phase of every job.
     pub(super) fn advance(mut self, pools: &BTreeSet<&Pool>) -> Dispatch {
-        let (room, request) = (self.room, Arc::clone(&self.dispatch.request));
+        let room = self.room;
+        let request = Arc::clone(&self.dispatch.request);
         for pool in pools.iter().filter(|pool| request.is_for(pool)) {
             if pool.kind == JobKind::Room {
                 if self.dispatch.replaced_at.is_none() {
@@ -133,7 +134,8 @@ impl<'a, 'events> Scheduler<'a, 'events> {
         match update {
             JobUpdate::Accepted(identity) if is_offered => {
                 limit::check_name("bytes of an identity", identity.as_str())?;
-                (job.identity, job.started_at) = (identity.clone(), self.context.at);
+                job.identity = identity.clone();
+                job.started_at = self.context.at;
                 job.tried.clear();
                 self.enter(&mut job, JobPhase::Running(worker.clone()), None);
                 self.announce(&job);
@@ -160,7 +162,8 @@ impl<'a, 'events> Scheduler<'a, 'events> {
                 if job.progress == Some(Progress::WorkerClosed) {
                     job.progress = Some(Progress::Assigned);
                 }
-                (job.reported_at, job.worker_lost_at) = (Some(self.context.at), None);
+                job.reported_at = Some(self.context.at);
+                job.worker_lost_at = None;
                 self.enter(&mut job, JobPhase::Running(worker.clone()), None);
                 self.restart_timer(&mut job);
             }
@@ -422,8 +425,11 @@ impl<'a, 'events> Scheduler<'a, 'events> {
             && !self.dispatch.request.never_restarts
         {
             job.attempt = job.attempt.saturating_add(1);
-            (job.progress, job.reported_at, job.worker_lost_at) = (None, None, None);
-            (job.identity, job.started_at) = (Identity::from(""), self.context.at);
+            job.progress = None;
+            job.reported_at = None;
+            job.worker_lost_at = None;
+            job.identity = Identity::from("");
+            job.started_at = self.context.at;
             self.enter(job, JobPhase::Pending, Some((500 << job.failures) - 1_000));
             self.announce(job);
         }
@@ -436,7 +442,9 @@ impl<'a, 'events> Scheduler<'a, 'events> {
 
     fn enter(&self, job: &mut Job, phase: JobPhase, for_ms: Option<u64>) {
         let at = self.context.at;
-        (job.phase, job.updated_at, job.due) = (phase, at, for_ms.map(|ms| at.after(ms)));
+        job.phase = phase;
+        job.updated_at = at;
+        job.due = for_ms.map(|ms| at.after(ms));
     }
 
     fn announce(&mut self, job: &Job) {

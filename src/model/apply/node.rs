@@ -56,7 +56,8 @@ impl State {
             Some(_) => node.returns = 0,
             None => limit::check("nodes", self.nodes.len() + 1, limit::NODES_MAX)?,
         }
-        let (id, boot) = (node.id, node.boot);
+        let id = node.id;
+        let boot = node.boot;
         self.set_node(context, node);
         if before
             .as_ref()
@@ -111,7 +112,8 @@ impl State {
 
     /// Refuses a node whose software is too old for the Raft log's current encoding version.
     fn check_formats(&self, node: &Node) -> Result<(), Rejection> {
-        let (reads, needed) = (node.formats.log, self.log_version());
+        let reads = node.formats.log;
+        let needed = self.log_version();
         if reads < needed {
             return Err(Rejection::NotPermitted(format!(
                 "this cluster's log has version {needed}, node {} reads up to {reads}",

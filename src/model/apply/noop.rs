@@ -16,7 +16,8 @@ impl State {
         if !self.is_noop(command) {
             return None;
         }
-        let (mut copy, mut events) = (self.clone(), Vec::new());
+        let mut copy = self.clone();
+        let mut events = Vec::new();
         let mut context = Context::new(UnixMillis(0), &mut events);
         let reply = copy.run(&mut context, command).ok()?;
         events.is_empty().then_some(reply)

@@ -77,7 +77,8 @@ impl Edit<'_> {
         ) else {
             return;
         };
-        let (publisher, track) = (Arc::clone(publisher), Arc::clone(track));
+        let publisher = Arc::clone(publisher);
+        let track = Arc::clone(track);
         if is_subscribed(&subscriber, &publisher, &track)
             || is_needed_at(self.room, subscriber.home, &publisher, &track)
         {

@@ -390,10 +390,8 @@ fn participant_update_merges_attributes_and_increments_the_version_once() {
     let mut first = join_of("r", "a", 1);
     first.attributes = BTreeMap::from([("k".into(), "v".into()), ("gone".into(), "x".into())]);
     replica.done(Command::Join(Box::new(first)));
-    let (room, own) = (
-        replica.room("r").version,
-        replica.participant("r", "a").version,
-    );
+    let room = replica.room("r").version;
+    let own = replica.participant("r", "a").version;
     let update = Command::UpdateParticipant {
         room: "r".into(),
         identity: "a".into(),
@@ -429,7 +427,8 @@ fn commands_that_change_nothing_are_answered_without_a_log_entry() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
-    let (room, identity) = (RoomName::from("r"), Identity::from("a"));
+    let room = RoomName::from("r");
+    let identity = Identity::from("a");
     let track = TrackSid::from("TR_1");
     let update = ParticipantUpdate {
         is_from_api: None,
@@ -556,7 +555,8 @@ fn commands_from_a_stale_session_or_home_are_refused() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 2));
     replica.done(publish("r", "a", "TR_1", Source::Camera));
-    let (room, identity) = (RoomName::from("r"), Identity::from("a"));
+    let room = RoomName::from("r");
+    let identity = Identity::from("a");
     let changes = [
         Command::SetTrackMuted {
             room: room.clone(),
@@ -577,7 +577,8 @@ fn commands_from_a_stale_session_or_home_are_refused() {
     ];
     for command in changes {
         let mut rejection_from = |sid: &str, home| {
-            let (sid, home) = (sid.into(), NodeId(home));
+            let sid = sid.into();
+            let home = NodeId(home);
             let mut entry = replica.entry(command.clone());
             entry.origin = Some(Origin { sid, home });
             replica.state.apply(&entry).result.err()
@@ -597,10 +598,8 @@ fn state_machine_does_not_reapply_a_command_retried_with_the_same_request_id() {
     let before = replica.state.clone();
     let again = replica.state.apply(&entry);
     assert_eq!(again.events, []);
-    let (first, again) = (
-        first.result.expect("joins"),
-        again.result.expect("the retry succeeds"),
-    );
+    let first = first.result.expect("joins");
+    let again = again.result.expect("the retry succeeds");
     assert_eq!(first.version, again.version);
     let Outcome::Joined { room, participant } = again.outcome else {
         panic!("a retry has the same outcome");

@@ -148,7 +148,9 @@ fn update_track(track: Track) -> Command {
 }
 
 fn node_commands() -> Vec<Command> {
-    let (id, boot, cause) = (NodeId(2), node(2, 21).boot, LossCause::Crashed);
+    let id = NodeId(2);
+    let boot = node(2, 21).boot;
+    let cause = LossCause::Crashed;
     vec![
         Command::node_lost(NodeId(1), node(1, 10).boot, LossCause::Unreachable),
         Command::PutNode(node(4, 40)),
@@ -197,7 +199,8 @@ fn other_commands() -> Vec<Command> {
 }
 
 fn region_commands() -> Vec<Command> {
-    let (far, address) = (Region::from("far"), "far:7890".to_owned());
+    let far = Region::from("far");
+    let address = "far:7890".to_owned();
     let far_node = Arc::new(Node {
         region: far.clone(),
         ..node(9, 90)

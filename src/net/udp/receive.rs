@@ -175,7 +175,9 @@ impl Receiver {
         reason = "the standard library receives one message per call"
     )]
     fn fill(&mut self, socket: &UdpSocket) -> io::Result<()> {
-        (self.filled, self.message, self.offset) = (0, 0, 0);
+        self.filled = 0;
+        self.message = 0;
+        self.offset = 0;
         let buffers = self.buffer.chunks_exact_mut(self.message_bytes);
         let parts = buffers.zip(&mut *self.names).zip(&mut *self.controls);
         let headers = self
@@ -238,7 +240,8 @@ fn address(name: &libc::sockaddr_storage) -> Option<SocketAddr> {
             // SAFETY: the family is `AF_INET6`, and `sockaddr_storage` has the size and alignment
             // for any address.
             let v6 = unsafe { &*pointer.cast::<libc::sockaddr_in6>() };
-            let (ip, port) = (v6.sin6_addr.s6_addr.into(), u16::from_be(v6.sin6_port));
+            let ip = v6.sin6_addr.s6_addr.into();
+            let port = u16::from_be(v6.sin6_port);
             let address = SocketAddrV6::new(ip, port, v6.sin6_flowinfo, v6.sin6_scope_id);
             Some(canonical(address.into()))
         }

@@ -240,7 +240,8 @@ impl Sender {
     ) -> Option<usize> {
         let first_range = self.iovecs.len();
         let size = datagrams[first].len;
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let mut at = Some(first);
         while let Some(index) = at {
             let datagram = &datagrams[index];
@@ -294,7 +295,8 @@ impl Sender {
             self.buffers
                 .prepare(&self.messages, &self.iovecs, queue, self.is_ipv6);
         }
-        let (mut at, mut waited) = (0, false);
+        let mut at = 0;
+        let mut waited = false;
         while let Some(message) = self.messages.get(at).copied() {
             if !may_send() {
                 let left = self.messages[at..].iter();

@@ -204,7 +204,8 @@ pub async fn serve(
     set_health(&health, status(&group)).await;
     let admin = AdminServer::new(AdminService::new(context, stopping))
         .max_decoding_message_size(REQUEST_BYTES_MAX);
-    let (v1, v1alpha) = (reflection().build_v1()?, reflection().build_v1alpha()?);
+    let v1 = reflection().build_v1()?;
+    let v1alpha = reflection().build_v1alpha()?;
     let incoming = port.into_incoming();
     let (begin_stop, begun) = oneshot::channel::<()>();
     let serving = server(access.tls)?

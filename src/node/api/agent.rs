@@ -230,7 +230,8 @@ impl WorkerTask {
     /// if a pong takes 2 s.
     async fn serve(&mut self, mut session: WorkerSession) -> anyhow::Result<Infallible> {
         let group = self.shared.group.clone();
-        let (mut ping_at, mut pings) = (Instant::now() + PING_AFTER, 0);
+        let mut ping_at = Instant::now() + PING_AFTER;
+        let mut pings = 0;
         // Holds the load update in flight, if any.
         let mut load_update = JoinSet::new();
         for message in std::mem::take(&mut self.early) {
@@ -266,7 +267,8 @@ impl WorkerTask {
                     if let Some(message) = self.answer_ping(frame).await? {
                         self.handle(&mut session, message).await?;
                     }
-                    (ping_at, pings) = (Instant::now() + PING_AFTER, 0);
+                    ping_at = Instant::now() + PING_AFTER;
+                    pings = 0;
                 }
                 // Close the connection if a Raft proposal failed. The agent worker reports its jobs
                 // again when it reconnects.
@@ -281,7 +283,8 @@ impl WorkerTask {
                 Some(_) = load_update.join_next() => {}
                 () = sleep_until(ping_at) => {
                     ensure!(pings < PINGS_MAX, "the worker answers no ping");
-                    (ping_at, pings) = (Instant::now() + PING_AFTER, pings + 1);
+                    ping_at = Instant::now() + PING_AFTER;
+                    pings += 1;
                     self.write(Frame::Ping(Default::default())).await?;
                 }
             }
@@ -345,7 +348,8 @@ impl WorkerTask {
 async fn propose(shared: &Shared, command: AgentCommand) -> Result<(), ProposeError> {
     let is_claim = matches!(command, AgentCommand::UpdateJob(_, _, JobUpdate::Running));
     let command = Command::from(command);
-    let (mut request, began) = (new_request(), Instant::now());
+    let mut request = new_request();
+    let began = Instant::now();
     loop {
         let is_remote = shared.group.state().serving_region(&command).is_some();
         let result = if is_remote {

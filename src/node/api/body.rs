@@ -24,7 +24,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// short, and closes otherwise.
 pub fn discard(body: Body) {
     let reading = async {
-        let (mut parts, mut left) = (body.into_data_stream(), DRAIN_BYTES_MAX);
+        let mut parts = body.into_data_stream();
+        let mut left = DRAIN_BYTES_MAX;
         while let Some(Ok(part)) = parts.next().await {
             match left.checked_sub(part.len()) {
                 Some(rest) => left = rest,
@@ -109,7 +110,8 @@ impl Bodies {
 
     async fn read_all(&self, body: Body) -> Result<(Vec<u8>, Share), BodyError> {
         let begun = Instant::now();
-        let (mut bytes, mut memory) = (Vec::new(), self.memory.share());
+        let mut bytes = Vec::new();
+        let mut memory = self.memory.share();
         let mut parts = body.into_data_stream();
         loop {
             let allowed = Duration::from_secs((bytes.len() / RATE_MIN) as u64) + self.read_timeout;

@@ -102,8 +102,9 @@ impl Acceptor {
     pub async fn serve(self: Arc<Self>, mut port: Port, services: Services) -> Infallible {
         let services = Arc::new(services);
         loop {
-            let (stream, acceptor, services) =
-                (port.accept().await, self.clone(), services.clone());
+            let stream = port.accept().await;
+            let acceptor = self.clone();
+            let services = services.clone();
             tokio::spawn(async move {
                 if let Err(reason) = acceptor.serve_one(stream, &services).await {
                     reason.count(&acceptor.metrics);
@@ -127,7 +128,8 @@ impl Acceptor {
                 .map_err(|_| Closed::ByLimit)?;
         }
         let activity = stream.activity().clone();
-        let (id, mut unread) = (self.new_id(), Vec::new());
+        let id = self.new_id();
+        let mut unread = Vec::new();
         let first = timeout_at(deadline, stream.peek()).await??;
         let (stream, tls, (shard, protocol)) = if first == TLS_HANDSHAKE
             && services.tls != Protocols::default()
@@ -177,7 +179,8 @@ impl Acceptor {
     }
 
     fn spawn_http(&self, io: impl api::Io + 'static, activity: Arc<Activity>) {
-        let (router, metrics) = (self.router.clone(), self.metrics.for_ports());
+        let router = self.router.clone();
+        let metrics = self.metrics.for_ports();
         tokio::spawn(api::serve_one(
             Box::new(io),
             (activity, metrics),
@@ -193,7 +196,8 @@ impl Acceptor {
         mut opening: PendingConnection<'_, S>,
         protocols: Protocols,
     ) -> Result<(&ShardHandle, Protocol), Closed> {
-        let (id, client) = (opening.id, opening.activity.client);
+        let id = opening.id;
+        let client = opening.activity.client;
         let framing = opening.read_until(Framing::detect).await?;
         if framing == Framing::Ice && protocols.ice {
             let frame = opening.read_until(|bytes| framing.next(bytes)).await?;

@@ -75,7 +75,8 @@ impl Shared {
         {
             return Some(text.clone());
         }
-        let (begun, metrics) = (Instant::now(), self.metrics.clone());
+        let begun = Instant::now();
+        let metrics = self.metrics.clone();
         let text = tokio::task::spawn_blocking(move || metrics.render()).await;
         let text = Bytes::from(text.ok()?);
         *page = Some((begun, text.clone()));

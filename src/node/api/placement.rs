@@ -104,10 +104,8 @@ impl Shared {
         if connect.parameters.reconnect.is_some() {
             self.await_return().await;
         }
-        let (room, identity) = (
-            rtc::room_of(connect),
-            Identity::from(connect.claims.identity()),
-        );
+        let room = rtc::room_of(connect);
+        let identity = Identity::from(connect.claims.identity());
         let arrival = Arrival {
             node: self.node,
             room: &room,

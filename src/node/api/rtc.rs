@@ -120,7 +120,8 @@ fn refuse(refusal: HttpError, query: Option<&str>, headers: &HeaderMap) -> Respo
 
 pub(super) fn refuse_token(refusal: HttpError, token: &str) -> Response {
     let (room, identity) = flotilla_signal::token::claimed_names(token);
-    let (status, reason) = (refusal.status, &refusal.text);
+    let status = refusal.status;
+    let reason = &refusal.text;
     tracing::info!(room, identity, status, reason, "participant refused");
     text(refusal.status, refusal.text)
 }
@@ -205,7 +206,8 @@ async fn open(
     };
     match admission.await {
         Ok(Admission::Joined(inbox)) => {
-            let (lost, sockets) = (inbox.clone(), shared.clone());
+            let lost = inbox.clone();
+            let sockets = shared.clone();
             upgrade
                 .on_failed_upgrade(move |_| lost.deliver(Message::SignalClosed { connection: 0 }))
                 .on_upgrade(async move |socket| {
@@ -317,7 +319,8 @@ async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError
         let accepted = shared.sessions.join(connect).await?;
         return Ok(Admission::Joined(accepted.inbox));
     };
-    let (room, sid) = (room_of(&connect), reconnect.sid.clone());
+    let room = room_of(&connect);
+    let sid = reconnect.sid.clone();
     let identity = Identity(connect.claims.identity().to_owned());
     shared.sessions.await_other_regions(&connect).await;
     // Reject a resume with a revoked token. Otherwise it could hijack a session that the same

@@ -59,7 +59,8 @@ pub async fn serve_one(
 ) {
     let of_requests = activity.clone();
     let connection = serve_http(stream, move |mut request| {
-        let (mut router, activity) = (router.clone(), of_requests.clone());
+        let mut router = router.clone();
+        let activity = of_requests.clone();
         request.extensions_mut().insert(activity.client.ip());
         async move {
             activity.enter(Phase::Request);
@@ -120,7 +121,8 @@ where
 /// timeout.
 async fn wait_for_timeout(activity: &Arc<Activity>, header_timeout: Duration) -> &'static str {
     loop {
-        let (since, phase) = (activity.last(), activity.phase());
+        let since = activity.last();
+        let phase = activity.phase();
         let due = match phase {
             Phase::Headers => since + header_timeout,
             Phase::Idle => since + IDLE_TIMEOUT,

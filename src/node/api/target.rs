@@ -91,7 +91,8 @@ fn complete(bytes: &mut Vec<u8>, new: usize) -> Option<Vec<u8>> {
 fn move_query(bytes: &[u8], end: usize) -> Option<Vec<u8>> {
     let line = bytes[..end].strip_suffix(b"\r")?;
     let question = line.iter().position(|byte| *byte == b'?')?;
-    let (before, after) = (&line[..question], &line[question + 1..]);
+    let before = &line[..question];
+    let after = &line[question + 1..];
     let space = after.iter().position(|byte| *byte == b' ')?;
     let (query, version) = after.split_at(space);
     let parts = [

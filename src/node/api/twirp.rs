@@ -175,7 +175,8 @@ async fn answer(
 
 /// Runs a read-only request. The viewers of a room come from its audience nodes.
 async fn run_query(shared: &Shared, query: &Query) -> Result<Body, ApiError> {
-    let (state, audience) = (read(shared).await?, &shared.sessions.audience);
+    let state = read(shared).await?;
+    let audience = &shared.sessions.audience;
     let subject = query.subject();
     let room = subject.and_then(|(name, _)| state.rooms.get(name));
     let room = room.filter(|room| !room.audience_nodes().is_empty());

@@ -69,7 +69,8 @@ pub async fn configure(node: NodeId, group: &Group, webhooks: &BTreeSet<Webhook>
 /// # Errors
 /// Fails if a receiver's task panics.
 pub async fn deliver(group: Group, poster: Arc<Poster>) -> anyhow::Result<()> {
-    let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
+    let mut tasks = JoinSet::new();
+    let mut served = BTreeSet::new();
     loop {
         tokio::select! {
             () = group.wait_for(|state| state.outbox.queues.keys().any(|one| !served.contains(one))) => {}
@@ -86,7 +87,9 @@ pub async fn deliver(group: Group, poster: Arc<Poster>) -> anyhow::Result<()> {
             .keys()
             .filter(|one| served.insert(Receiver::clone(one)))
         {
-            let (group, poster, receiver) = (group.clone(), poster.clone(), receiver.clone());
+            let group = group.clone();
+            let poster = poster.clone();
+            let receiver = receiver.clone();
             tasks.spawn(async move {
                 serve(&group, &poster, &receiver).await;
                 receiver
@@ -105,10 +108,12 @@ fn leads(group: &Group) -> bool {
 async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     let queue = |state: &State| Some(state.outbox.queues.get(receiver)?.events.clone());
     let mut delivery = Delivery::new(poster.posts_max(receiver));
-    let (mut delivered, mut refused) = (Vec::new(), Vec::new());
+    let mut delivered = Vec::new();
+    let mut refused = Vec::new();
     let mut posts = FuturesUnordered::new();
     // A refusal waits for the end of a rolling upgrade, so it must not block confirmations.
-    let (mut confirming, mut refusing) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut confirming = FuturesUnordered::new();
+    let mut refusing = FuturesUnordered::new();
     while let Some(events) = queue(&group.state())
         && leads(group)
     {

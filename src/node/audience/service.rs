@@ -94,7 +94,8 @@ impl Audience {
             async { list.await?.try_concat().await }
         };
         let mut lists: FuturesUnordered<_> = nodes.map(ask).collect();
-        let (mut found, mut silent) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut silent = None;
         while found.len() < wanted
             && let Some(list) = lists.next().await
         {
@@ -141,7 +142,8 @@ impl Audience {
             .state()
             .node(self.node)
             .map(|own| own.region.clone());
-        let (hub, room) = (self.hub.clone(), RoomName(request.room));
+        let hub = self.hub.clone();
+        let room = RoomName(request.room);
         let convert = move |viewers: &[Arc<Participant>]| {
             let region = own.as_ref().map_or("", |own| own.as_str());
             viewers
@@ -289,7 +291,8 @@ impl Viewers for ViewerService {
         request: Request<ReleaseViewerRequest>,
     ) -> Result<Response<ReleaseViewerReply>, Status> {
         let request = request.into_inner();
-        let (room, sid) = (RoomName(request.room), ParticipantSid(request.sid));
+        let room = RoomName(request.room);
+        let sid = ParticipantSid(request.sid);
         let issued_at = UnixMillis(request.issued_at);
         let released = self
             .0

@@ -118,7 +118,9 @@ impl DetectorTask {
         self.probes.spawn(async move {
             let mut pings = JoinSet::new();
             for witness in suspicion.witnesses() {
-                let (mesh, suspect, boot) = (mesh.clone(), suspicion.suspect, suspicion.epoch.boot);
+                let mesh = mesh.clone();
+                let suspect = suspicion.suspect;
+                let boot = suspicion.epoch.boot;
                 pings.spawn(async move {
                     let finding = mesh.indirect_ping(witness, suspect, boot, within).await;
                     (witness, finding)

@@ -97,7 +97,9 @@ pub async fn watch(
 }
 
 fn peers(group: &Group, mesh: &Mesh, liveness: &SharedLiveness) -> BTreeMap<NodeId, Peer> {
-    let (state, health, now) = (group.state(), mesh.health(), Instant::now());
+    let state = group.state();
+    let health = mesh.health();
+    let now = Instant::now();
     let liveness = liveness.table();
     liveness
         .all()

@@ -221,7 +221,8 @@ impl Recovery {
     /// Commits `NodeReturns`, which invalidates pending proposals to declare this node lost.
     /// Returns false if the commit fails, or if a concurrent `NodeLost` committed first.
     async fn commit_return(&self) -> bool {
-        let (node, boot) = (self.record.id, self.record.boot);
+        let node = self.record.id;
+        let boot = self.record.boot;
         let returns = Command::NodeReturns { node, boot };
         let written = self.group.propose(new_request(), returns).await;
         if let Err(error) = written {

@@ -18,7 +18,8 @@ impl Calls {
     /// Registers a call and returns a receiver for its response packet. Dropping the receiver
     /// cancels the call.
     pub fn expect(&self, caller: Identity) -> oneshot::Receiver<Bytes> {
-        let ((answer, answered), mut all) = (oneshot::channel(), self.lock());
+        let (answer, answered) = oneshot::channel();
+        let mut all = self.lock();
         all.retain(|_, waiting| !waiting.is_closed());
         all.insert(caller, answer);
         answered

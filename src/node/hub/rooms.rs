@@ -493,7 +493,8 @@ impl Rooms {
         self.state = change.state.clone();
         self.revision = change.revision;
         self.log_time = change.at;
-        let (before, clocks) = (&change.before, Now { instant: now, wall });
+        let before = &change.before;
+        let clocks = Now { instant: now, wall };
         for (index, event) in change.events.iter().enumerate() {
             let (name, event) = match event {
                 Event::Room { room, change, .. } => (room, change),
@@ -720,7 +721,8 @@ impl Rooms {
         let at = now.checked_sub(age).unwrap_or(now);
         let log_time = UnixMillis(data.log_time);
         let only = (!data.only.is_empty()).then(|| ParticipantSid(data.only.clone()));
-        let (reach, is_from_viewer) = (data.reach(), data.is_from_viewer);
+        let reach = data.reach();
+        let is_from_viewer = data.is_from_viewer;
         let sent_at = if is_remote {
             self.revision
         } else {
@@ -814,7 +816,8 @@ impl Rooms {
         let reliable = message.channel == Channel::Reliable;
         for node in elsewhere.union(&audience_nodes) {
             let mut data = to_proto(now, name, &sent, None, revision);
-            (data.reach, data.is_from_viewer) = (reach.into(), is_from_viewer);
+            data.reach = reach.into();
+            data.is_from_viewer = is_from_viewer;
             // Viewers never delay an acknowledgement or pause a sender.
             let mut outgoing = Outgoing::new(&self.state, *node, Body::Data(data), reliable);
             if elsewhere.contains(node) {

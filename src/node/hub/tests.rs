@@ -130,7 +130,8 @@ impl World {
             revision: self.state.revision.0,
             ..Default::default()
         };
-        let (from, body) = (participant.home, Body::ReplayRequest(request));
+        let from = participant.home;
+        let body = Body::ReplayRequest(request);
         let boot = self.state.nodes[&from].boot;
         rooms.receive(now, Inbound { from, boot, body });
     }
@@ -590,7 +591,8 @@ fn data_sent(rooms: &mut Rooms) -> Vec<(NodeId, u32, String)> {
 
 /// Wraps `body` as a message from the first process incarnation of node `from`.
 fn inbound(from: u64, body: Body) -> Inbound {
-    let (from, boot) = (NodeId(from), BootId(from));
+    let boot = BootId(from);
+    let from = NodeId(from);
     Inbound { from, boot, body }
 }
 

@@ -244,10 +244,8 @@ impl Enrollment {
 /// Rejects a node whose build does not support the Raft log format, because it would fail during
 /// replication.
 fn check_formats(version: &str, state: &State) -> Result<(), Refusal> {
-    let (reads, needed) = (
-        Formats::from_label(version).map_or(0, |formats| formats.log),
-        state.log_version(),
-    );
+    let reads = Formats::from_label(version).map_or(0, |formats| formats.log);
+    let needed = state.log_version();
     if reads < needed {
         return Err(Refusal::TooOld { needed, reads });
     }
@@ -336,7 +334,8 @@ pub async fn enroll(
     seeds: &[String],
     request: &EnrollRequest,
 ) -> Result<Enrolled, EnrollError> {
-    let (mut silent, mut incompatible) = (Vec::new(), None);
+    let mut silent = Vec::new();
+    let mut incompatible = None;
     for seed in seeds {
         match enroll_at_seed(channels, secrets, seed, request.clone()).await {
             Err(EnrollError::Unreachable { tried }) => silent.push(tried),

@@ -406,7 +406,8 @@ mod tests {
     #[test]
     fn restart_of_a_remote_node_discards_only_messages_queued_for_its_previous_process() {
         let mut buffer = SendBuffer::default();
-        let (first, second) = (BootId(7), BootId(8));
+        let first = BootId(7);
+        let second = BootId(8);
         let confirmed = Arc::new(AtomicBool::new(false));
         let flag = confirmed.clone();
         let receipt = Receipt::new(move || flag.store(true, Ordering::Relaxed));

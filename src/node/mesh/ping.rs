@@ -220,8 +220,10 @@ impl Responder {
     /// Records a ping in the liveness table and returns the reply. If `request` only acknowledges
     /// an earlier reply, records that and returns `None`.
     pub(super) fn respond(&self, request: &PingRequest) -> Option<PingReply> {
-        let (node, boot) = (NodeId(request.node), BootId(request.boot));
-        let (liveness, own) = (self.mesh.liveness_of(node), &self.mesh.shared.own);
+        let node = NodeId(request.node);
+        let boot = BootId(request.boot);
+        let liveness = self.mesh.liveness_of(node);
+        let own = &self.mesh.shared.own;
         if let Some(token) = request.confirms {
             let sent = self.started.checked_add(Duration::from_micros(token))?;
             let interval = self.mesh.failure_timeout_of(node) / PINGS_PER_TIMEOUT;
@@ -229,7 +231,8 @@ impl Responder {
             liveness.answered.notify_one();
             return None;
         }
-        let (mut table, now) = (lock(&liveness.table), Instant::now());
+        let mut table = lock(&liveness.table);
+        let now = Instant::now();
         table.record_ping(node, boot, now);
         let grace = if request.is_idle {
             table.grant_grace(node, boot, now)
@@ -352,7 +355,8 @@ impl PingTask {
     }
 
     fn ping_if_due(&self, interval: Duration, started: Instant) -> Option<PingRequest> {
-        let (mut table, now) = (lock(&self.liveness.table), Instant::now());
+        let mut table = lock(&self.liveness.table);
+        let now = Instant::now();
         if table.use_grace(self.node, now) {
             self.liveness.answered.notify_one();
             return None;

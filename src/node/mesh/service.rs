@@ -168,7 +168,8 @@ impl Shared {
             sequence,
         };
         reply(&replies, link_reply::Message::Welcome(welcome)).await?;
-        let (mut handled, mut acknowledged) = (sequence, sequence);
+        let mut handled = sequence;
+        let mut acknowledged = sequence;
         let mut is_soon = false;
         let mut due = tokio::time::interval(ACKNOWLEDGE_AFTER);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -575,7 +575,8 @@ async fn enrollment_error_lists_the_unreachable_seeds() {
 async fn node_with_an_older_protocol_version_can_neither_enroll_nor_connect() {
     let side = TestNode::new(2).await;
     let expected = format!("mesh version 6 or older, the cluster has {VERSION}: run the same");
-    let (channels, seeds) = (channels(SECRET), [side.address.clone()]);
+    let channels = channels(SECRET);
+    let seeds = [side.address.clone()];
     let old = EnrollRequest {
         mesh_version: 0,
         ..request()

@@ -51,7 +51,9 @@ pub(super) struct MeshTunnel {
 
 impl Tunnel for MeshTunnel {
     fn open(&self) -> Pin<Box<dyn Future<Output = io::Result<DuplexStream>> + Send>> {
-        let (channels, via, target) = (self.channels.clone(), self.via.clone(), self.target);
+        let channels = self.channels.clone();
+        let via = self.via.clone();
+        let target = self.target;
         Box::pin(async move {
             let channel = channels.get(&via, Lane::Mesh).map_err(io::Error::other)?;
             let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);

@@ -178,7 +178,8 @@ impl Regions for RegionService {
     ) -> Result<Response<proto::SynchronizeReply>, Status> {
         let request = request.into_inner();
         self.check(&request.cluster_id)?;
-        let (group, caller) = (&self.remote.group, Region(request.region));
+        let group = &self.remote.group;
+        let caller = Region(request.region);
         let imported =
             group.wait_for(|state| state.regions.imported(&caller).0 >= request.revision);
         timeout(CALL_TIMEOUT, imported).await.map_err(unavailable)?;
@@ -226,7 +227,8 @@ impl Regions for RegionService {
     ) -> Result<Response<proto::BootstrapReply>, Status> {
         let request = request.into_inner();
         self.check(&request.cluster_id)?;
-        let (region, node) = (Region(request.region), NodeId(request.node));
+        let region = Region(request.region);
+        let node = NodeId(request.node);
         let add = RegionCommand::Add {
             region: region.clone(),
             node,

@@ -42,7 +42,8 @@ impl Api<'_> {
         let Start {
             config, metrics, ..
         } = self.start;
-        let (sessions, admission) = (&self.region.sessions, self.admission);
+        let sessions = &self.region.sessions;
+        let admission = self.admission;
         let shared = Arc::new(api::Shared {
             config: config.clone(),
             node: self.start.id,
@@ -110,10 +111,8 @@ impl Api<'_> {
     }
 
     fn start_turn(&self, config: &TurnConfig, tasks: &mut Tasks) -> Arc<TurnServer> {
-        let (sessions, own) = (
-            &self.region.sessions,
-            self.start.addresses.candidates.clone(),
-        );
+        let sessions = &self.region.sessions;
+        let own = self.start.addresses.candidates.clone();
         if !own.iter().any(|ip| config.permits(*ip)) {
             warn!(addresses = ?own, "TURN may reach no address of this node; see turn.allow_restricted_peer_cidrs");
         }

@@ -88,7 +88,8 @@ impl ClientPorts {
             }
             let listener = api::listen(address, key == "shared_port")
                 .map_err(|error| self.explain(key, address, &error))?;
-            let (bound, mut services) = (listener.local_addr()?, Services::default());
+            let bound = listener.local_addr()?;
+            let mut services = Services::default();
             add(&mut services);
             port = bound.port();
             self.tcp.push((bound, listener, services));

@@ -76,13 +76,12 @@ mod tests {
     async fn main_tokio_runtime_keeps_running_while_all_threads_serving_clients_are_blocked() {
         let clients = ClientRuntime::start().expect("threads");
         let threads = clients.handle().metrics().num_workers();
-        let (busy, is_over) = (
-            Arc::new(AtomicUsize::new(0)),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let busy = Arc::new(AtomicUsize::new(0));
+        let is_over = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for _ in 0..2 * threads {
-            let (busy, is_over) = (Arc::clone(&busy), Arc::clone(&is_over));
+            let busy = Arc::clone(&busy);
+            let is_over = Arc::clone(&is_over);
             clients.spawn(&mut tasks, async move {
                 busy.fetch_add(1, Ordering::Relaxed);
                 while !is_over.load(Ordering::Relaxed) {

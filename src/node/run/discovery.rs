@@ -244,7 +244,8 @@ impl discovery_server::Discovery for Discovery {
                 members.pop_last();
             }
         }
-        let (own, has_cluster) = (self.own().clone(), self.group.is_initialized());
+        let own = self.own().clone();
+        let has_cluster = self.group.is_initialized();
         if own.has_cluster && !has_cluster {
             // Other nodes must neither bootstrap now, nor join through this node.
             return Err(Status::unavailable("the node is entering a cluster"));

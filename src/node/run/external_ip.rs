@@ -76,7 +76,8 @@ async fn ask(server: &str, settings: &ExternalIp, media: &[IpAddr]) -> anyhow::R
     loop {
         socket.send(&request.raw).await?;
         if let Ok(received) = timeout(RETRANSMIT_INTERVAL, socket.recv(&mut buffer)).await {
-            let (mut response, mut mapped) = (Message::new(), XorMappedAddress::default());
+            let mut response = Message::new();
+            let mut mapped = XorMappedAddress::default();
             if response.unmarshal_binary(&buffer[..received?]).is_ok()
                 && (response.typ, response.transaction_id)
                     == (BINDING_SUCCESS, request.transaction_id)

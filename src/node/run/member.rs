@@ -88,7 +88,8 @@ impl Member {
             metrics,
             ..
         } = start;
-        let (id, boot) = (start.id, start.boot);
+        let id = start.id;
+        let boot = start.boot;
         let secrets = Secrets::of(config)?;
         let channels = channels(config, &secrets)?;
         let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
@@ -98,10 +99,8 @@ impl Member {
         super::recovery::confirm(config, &addresses.cluster, &mut data, &channels).await?;
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
-        let (discovery, routes) = (
-            Discovery::new(config, boot, group.clone()),
-            LateRoutes::new(),
-        );
+        let discovery = Discovery::new(config, boot, group.clone());
+        let routes = LateRoutes::new();
         let stop_cluster_port =
             serve_cluster_port(tasks, port, &channels, discovery.clone(), routes.clone());
         tasks.spawn(follow_seeds(group.clone(), config.seeds.clone()));

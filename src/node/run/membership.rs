@@ -96,7 +96,8 @@ impl Membership<'_> {
 
     /// Asks the seeds until one enrolls this node. Returns `None` if this node must bootstrap.
     async fn discover(&self) -> anyhow::Result<Option<(Enrolled, Vec<String>)>> {
-        let (mut logged_at, mut obstacle_since) = (Instant::now(), None);
+        let mut logged_at = Instant::now();
+        let mut obstacle_since = None;
         let begun = Instant::now();
         loop {
             let listened = begun.elapsed();
@@ -282,7 +283,8 @@ pub(super) async fn enroll_with_retry(
 async fn first_response<T>(
     mut requests: FuturesUnordered<impl Future<Output = anyhow::Result<T>>>,
 ) -> anyhow::Result<T> {
-    let (mut tolerated, mut failures) = (requests.len() / 2, Vec::new());
+    let mut tolerated = requests.len() / 2;
+    let mut failures = Vec::new();
     while let Some(answer) = requests.next().await {
         match answer.as_ref().map_err(anyhow::Error::downcast_ref) {
             Err(Some(EnrollError::Unreachable { tried })) => failures.push(tried.clone()),
@@ -394,7 +396,8 @@ mod tests {
     #[tokio::test]
     async fn restarting_member_fails_only_if_most_other_members_are_incompatible() {
         let wrong = || {
-            let (seed, reason) = ("there".to_owned(), "wrong secret".to_owned());
+            let seed = "there".to_owned();
+            let reason = "wrong secret".to_owned();
             responds(Err(EnrollError::Incompatible { seed, reason }.into()))
         };
         let fails = async |requests: Vec<PendingResponse>| {

@@ -40,7 +40,8 @@ impl Ports {
             warn!("{warning}");
         }
         let further = secondary_addresses(&config.media_ips);
-        let (mut media, mut secondary) = (Vec::new(), Vec::new());
+        let mut media = Vec::new();
+        let mut secondary = Vec::new();
         let mut skipped = 0;
         for (shard, mut address) in config.media_bind().into_iter().enumerate() {
             let port = address.port();
@@ -108,7 +109,8 @@ pub(super) fn check_distinct(config: &Config) -> anyhow::Result<()> {
         .filter(|(_, (_, one))| one.port() != 0)
     {
         for (other_key, other) in &all[..at] {
-            let (ip, other_ip) = (one.ip(), other.ip());
+            let ip = one.ip();
+            let other_ip = other.ip();
             let overlaps = ip == other_ip || covers(ip, other_ip) || covers(other_ip, ip);
             anyhow::ensure!(
                 one.port() != other.port() || !overlaps,
@@ -235,7 +237,8 @@ impl Admission {
     }
 
     fn http(&self, listener: TcpListener, name: &'static str, limiter: ConnectionLimiter) -> Port {
-        let (memory, metrics) = (self.memory.clone(), self.metrics.clone());
+        let memory = self.memory.clone();
+        let metrics = self.metrics.clone();
         Port::http(
             listener,
             name,

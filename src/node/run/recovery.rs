@@ -51,7 +51,8 @@ struct Offline<'a> {
 
 impl<'a> Offline<'a> {
     async fn open(config: &'a Config) -> anyhow::Result<Self> {
-        let (secrets, address) = (Secrets::of(config)?, offline_address(config).await?);
+        let secrets = Secrets::of(config)?;
+        let address = offline_address(config).await?;
         let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
         data.check_region(&config.region)?;
         Ok(Self {
@@ -200,7 +201,8 @@ pub async fn restore(
     let image = backup.image;
     // A damaged log is a reason to restore.
     if let Ok(Some(own)) = node.read().await? {
-        let (own, found) = (own.origin.cluster, &image.origin.cluster);
+        let own = own.origin.cluster;
+        let found = &image.origin.cluster;
         ensure!(
             own == *found,
             "the backup is of another cluster ({found}) than this data directory ({own}): \

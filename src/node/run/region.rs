@@ -60,7 +60,8 @@ impl Region {
         let Start {
             config, metrics, ..
         } = start;
-        let (group, shards) = (&member.group, media.shards);
+        let group = &member.group;
+        let shards = media.shards;
         let sessions = Sessions::new(
             (Arc::new(session_config(start)), write_rates(config)),
             group.clone(),
@@ -98,7 +99,8 @@ impl Region {
             metrics.clone(),
         ));
         let overloaded = Arc::new(AtomicBool::new(false));
-        let (tracks_max, rate_max) = (config.limit.num_tracks, config.limit.bytes_per_sec);
+        let tracks_max = config.limit.num_tracks;
+        let rate_max = config.limit.bytes_per_sec;
         if tracks_max > 0 || rate_max > 0 {
             let limiter = LoadLimiter::new(tracks_max, rate_max);
             tasks.spawn(watch_load(limiter, shards.clone(), overloaded.clone()));
@@ -155,10 +157,8 @@ impl Region {
             metrics: start.metrics.clone(),
         };
         let Remote { group, mesh } = remote.clone();
-        let (shards, count) = (
-            self.sessions.shards.clone(),
-            start.metrics.region_links_detoured.clone(),
-        );
+        let shards = self.sessions.shards.clone();
+        let count = start.metrics.region_links_detoured.clone();
         let (begin, begun) = oneshot::channel();
         tasks.spawn(infallible(async move {
             let mut interval = aligned_interval(REGIONS_INTERVAL);
@@ -193,17 +193,16 @@ impl Region {
         clients: &ClientRuntime,
         tasks: &mut Tasks,
     ) {
-        let (id, group, config) = (
-            start.id,
-            self.sessions.group.clone(),
-            start.config.services.webhooks.clone(),
-        );
+        let id = start.id;
+        let group = self.sessions.group.clone();
+        let config = start.config.services.webhooks.clone();
         let poster =
             webhooks::Poster::new(self.sessions.clone(), &config, &start.addresses.candidates);
         if !webhooks::configure(id, &group, &config.all).await {
             tracing::warn!("cannot configure webhooks; retrying");
         }
-        let (hub, metrics) = (self.sessions.hub.clone(), start.metrics.clone());
+        let hub = self.sessions.hub.clone();
+        let metrics = start.metrics.clone();
         clients.spawn(
             tasks,
             infallible(webhooks::viewers::deliver(hub, poster.clone(), metrics)),
@@ -221,8 +220,10 @@ impl Region {
         let Member {
             group, mesh, hub, ..
         } = member;
-        let (cluster, shards) = (&start.config.cluster, &self.sessions.shards);
-        let (failure_timeout, lost_after) = (cluster.failure_detection, cluster.node_lost_after);
+        let cluster = &start.config.cluster;
+        let shards = &self.sessions.shards;
+        let failure_timeout = cluster.failure_detection;
+        let lost_after = cluster.node_lost_after;
         let fence = FenceConfig {
             record,
             failure_timeout,
@@ -233,10 +234,8 @@ impl Region {
         };
         let lease = shards.lease().clone();
         let fence = Fence::new(fence, group.clone(), mesh.clone(), hub.clone(), lease);
-        let (liveness, count) = (
-            mesh.liveness().clone(),
-            start.metrics.links_detoured.clone(),
-        );
+        let liveness = mesh.liveness().clone();
+        let count = start.metrics.links_detoured.clone();
         let detours = detours::watch(
             group.clone(),
             mesh.clone(),
@@ -266,20 +265,25 @@ impl Region {
 
     /// Starts the tasks that move participants or remove them.
     fn watch_participants(&self, start: &Start, member: &Member, tasks: &mut Tasks) {
-        let (id, config, sessions) = (start.id, &start.config, &self.sessions);
-        let (group, hub) = (|| sessions.group.clone(), || sessions.hub.clone());
+        let id = start.id;
+        let config = &start.config;
+        let sessions = &self.sessions;
+        let group = || sessions.group.clone();
+        let hub = || sessions.hub.clone();
         let (moves, move_queue) = mpsc::channel(drain::MOVE_QUEUE_MAX);
         let mut plan =
             flotilla_control::drain::Plan::new(id, config.drain_per_second, config.drain_notice);
         plan.colocate_up_to = config.services.colocate_up_to;
-        let (viewers, forwarding) = (hub(), member.forwarding.clone());
+        let viewers = hub();
+        let forwarding = member.forwarding.clone();
         let drain_others = move |count| {
             let asked = viewers.with_rooms(|rooms, now| rooms.drain_viewers(now.instant, count));
             asked + forwarding.drain(count - asked)
         };
         tasks.spawn(infallible(drain::watch(plan, group(), drain_others, moves)));
         tasks.spawn(infallible(drain::execute(id, group(), hub(), move_queue)));
-        let (per_second, after) = (config.rebalance_per_second, config.rebalance_after);
+        let per_second = config.rebalance_per_second;
+        let after = config.rebalance_after;
         let mut plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
         plan.colocate_up_to = config.services.colocate_up_to;
         tasks.spawn(infallible(rebalance::watch(plan, group(), hub())));
@@ -402,12 +406,14 @@ async fn watch_load(
     let mut interval = tokio::time::interval(OBSERVE_INTERVAL);
     'samples: loop {
         interval.tick().await;
-        let (mut tracks, mut bytes) = (0, 0);
+        let mut tracks = 0;
+        let mut bytes = 0;
         for shard in shards.handles() {
             let Some(view) = shard.inspect().await else {
                 continue 'samples;
             };
-            let (router, traffic) = (&view.stats.router, view.stats.router.traffic);
+            let router = &view.stats.router;
+            let traffic = view.stats.router.traffic;
             let published = router
                 .tracks
                 .iter()
@@ -436,7 +442,8 @@ fn write_rates(config: &Config) -> WriteRates {
 
 fn session_config(start: &Start) -> SessionConfig {
     let config = &start.config;
-    let (room, limit) = (&config.cluster.room, &config.cluster.limit);
+    let room = &config.cluster.room;
+    let limit = &config.cluster.limit;
     let playout_delay = Some(room.playout_delay).filter(|delay| delay.enabled);
     let unlimited = |bytes: usize| if bytes == 0 { usize::MAX } else { bytes };
     let optional = |count: usize| u32::try_from(count).ok().filter(|count| *count > 0);

@@ -142,10 +142,12 @@ impl Node {
 
     /// Waits until the autopilot has given this node's vote to a learner, if there is one.
     async fn wait_for_handover(&self) {
-        let (begun, target) = (Instant::now(), usize::from(self.config.cluster.voters));
+        let begun = Instant::now();
+        let target = usize::from(self.config.cluster.voters);
         let mut leader_seen_at = begun;
         loop {
-            let (status, (_, voters)) = (self.group.status(), self.group.voters());
+            let status = self.group.status();
+            let (_, voters) = self.group.voters();
             let state = self.group.state();
             let waits = autopilot::awaits_handover(self.id, &voters, target, &state);
             if !self.is_lost() || !(waits || status.changing) {

@@ -41,7 +41,8 @@ impl Commit {
     }
 
     async fn change_viewer(&self, command: Command) -> Result<Reply, CommitError> {
-        let (node, sid) = (&self.node, &self.origin.sid);
+        let node = &self.node;
+        let sid = &self.origin.sid;
         if let Some(result) = node
             .audience
             .change(self.request, &command, Some(sid))
@@ -62,7 +63,8 @@ impl Commit {
     /// Joins as a viewer if the room is large enough, and otherwise through the log. The state
     /// machine decides, because this node's state may be behind.
     async fn join(&self, mut join: Box<Join>) -> Result<Reply, CommitError> {
-        let (node, state) = (&self.node, self.node.group.state());
+        let node = &self.node;
+        let state = self.node.group.state();
         let seat = node.audience.find_seat(&join).await?;
         let mut request = self.request;
         if let Role::MayBeViewer(shard) = self.role

@@ -115,7 +115,8 @@ impl Sessions {
     ) -> Option<Inbox> {
         let (inbox, receiver) = Inbox::new();
         let single = participant.client.single_peer_connection;
-        let (former, former_epoch) = (participant.home, participant.epoch);
+        let former = participant.home;
+        let former_epoch = participant.epoch;
         let shard = if former == self.config.node && !participant.presence.awaits_client {
             participant.presence.shard
         } else {
@@ -128,7 +129,8 @@ impl Sessions {
             Link::Http(Default::default())
         };
         let session = Session::adopt(now, self.adopting(connect, participant));
-        let (room, sid) = (session.room(), session.sid());
+        let room = session.room();
+        let sid = session.sid();
         if !self
             .hub
             .register_adopting(room, sid, session.identity(), &inbox)
@@ -173,7 +175,8 @@ impl Sessions {
         let shard = self.shards.assign_viewer(&name);
         viewer.presence.shard = Some(shard.handle.index as u16);
         viewer.presence.moves = viewer.presence.moves.saturating_add(1);
-        let ((inbox, receiver), participant) = (Inbox::new(), Arc::new(viewer));
+        let (inbox, receiver) = Inbox::new();
+        let participant = Arc::new(viewer);
         let (room, viewers) = self.hub.with_rooms(|rooms, now| {
             let room = rooms
                 .add_viewer(now, &name, &participant, inbox.clone())
@@ -181,7 +184,8 @@ impl Sessions {
             Some((room, rooms.roster(&name).1))
         })?;
         let single = participant.client.single_peer_connection;
-        let (now, departures) = (Instant::now(), self.hub.departures(&name));
+        let now = Instant::now();
+        let departures = self.hub.departures(&name);
         let adopting = self.adopting(connect.clone(), participant);
         let session = Session::resume_viewer(now, adopting, room, viewers, departures);
         let mut task = Task::new(self, session, single, inbox.clone(), Link::upgrading(now));
@@ -336,7 +340,8 @@ impl Task {
         if !self.attached {
             return;
         }
-        let (session, takeover) = (self.session_ref(epoch), self.node.takeover.clone());
+        let session = self.session_ref(epoch);
+        let takeover = self.node.takeover.clone();
         if let Some(new_home) = takeover.new_home(&session) {
             let snapshots = proxy::start(&session, new_home).await;
             self.flush_reliable(receiver);

@@ -146,7 +146,8 @@ impl Task {
     }
 
     pub(super) fn spawn(mut self, receiver: InboxReceiver) {
-        let (sid, room) = (self.session.sid(), self.session.room());
+        let sid = self.session.sid();
+        let room = self.session.room();
         let identity = self.session.identity().as_str();
         let span = tracing::info_span!("session", room = %room, identity, participant = %sid);
         // `run` borrows `self`, because taking it by value would store two copies in the future.
@@ -155,11 +156,9 @@ impl Task {
 
     async fn run(&mut self, mut receiver: InboxReceiver) {
         let node = self.node.clone();
-        let (room, sid, identity) = (
-            self.session.room().clone(),
-            self.session.sid().clone(),
-            self.session.identity().clone(),
-        );
+        let room = self.session.room().clone();
+        let sid = self.session.sid().clone();
+        let identity = self.session.identity().clone();
         let started = Instant::now();
         let outcome = AssertUnwindSafe(self.event_loop(&mut receiver))
             .catch_unwind()
@@ -265,7 +264,8 @@ impl Task {
                 // because the leave would have to wait behind it.
                 self.propose_delayed();
             }
-            (self.receipt, self.share) = (None, None);
+            self.receipt = None;
+            self.share = None;
             self.count_discards();
             if !self.session.kind().checkpoints_session() {
                 continue;
@@ -512,8 +512,8 @@ impl Task {
                 Output::Data(data) => {
                     let mut pending = Pending::default();
                     if self.session.kind().replays_data() {
-                        (pending.receipt, pending.share) =
-                            (self.receipt.clone(), self.share.clone());
+                        pending.receipt = self.receipt.clone();
+                        pending.share = self.share.clone();
                     }
                     self.node.hub.distribute(self.session.room(), data, pending);
                 }

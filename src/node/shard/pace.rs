@@ -50,7 +50,8 @@ impl ReadPause {
                 true => self.configured,
                 false => Duration::ZERO,
             };
-            (self.window_start, self.datagrams) = (now, 0);
+            self.window_start = now;
+            self.datagrams = 0;
         }
         self.datagrams += count;
         now + self.current * u32::from((1..BATCH_LARGE).contains(&count))
@@ -84,7 +85,9 @@ impl LoadMeter {
             let load = (100 * self.busy.as_micros() / window.as_micros()) as u32;
             self.percent
                 .store(load.min(self.previous), Ordering::Relaxed);
-            (self.previous, self.window_start, self.busy) = (load, now, Duration::ZERO);
+            self.previous = load;
+            self.window_start = now;
+            self.busy = Duration::ZERO;
         }
     }
 }
@@ -114,7 +117,8 @@ mod tests {
 
     #[test]
     fn load_rises_after_two_busy_seconds_and_falls_after_one() {
-        let (percent, mut now) = (Arc::new(AtomicU32::new(0)), Instant::now());
+        let percent = Arc::new(AtomicU32::new(0));
+        let mut now = Instant::now();
         let mut meter = LoadMeter::new(percent.clone(), now);
         for (busy_ms, expected) in [(900, 0), (950, 90), (100, 10)] {
             now += LOAD_WINDOW;

@@ -113,7 +113,8 @@ mod tests {
         state
             .nodes
             .extend([2, 3].map(|id| (NodeId(id), Arc::new(fixture::node(id)))));
-        let (health, start) = (RelayHealth::default(), Instant::now());
+        let health = RelayHealth::default();
+        let start = Instant::now();
         let sample = |seconds, is_up: [bool; 2]| {
             let links = [0, 1].map(|at| LinkStats {
                 node: NodeId(2 + at as u64),

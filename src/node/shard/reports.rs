@@ -55,7 +55,8 @@ impl Reports {
         mut handle: impl FnMut(Path, Instant, &mut [u8]) -> bool,
     ) -> io::Result<usize> {
         let kind = PathKind::Udp(self.socket.local());
-        let (begun, wall) = (Instant::now(), SystemTime::now());
+        let begun = Instant::now();
+        let wall = SystemTime::now();
         let count = self.socket.receive_timed(|from, stamp, bytes| {
             let waited = stamp.and_then(|stamp| wall.duration_since(stamp).ok());
             let waited = waited.filter(|waited| *waited < WAIT_MAX);
@@ -168,7 +169,8 @@ mod tests {
             let report = [&[0x80, 201, 0, 1][..], &[0; 4 + 20]].concat();
             client.send_to(&report, to).expect("sent");
             std::thread::sleep(INTERVAL_MAX);
-            let (now, mut waited) = (Instant::now(), Duration::ZERO);
+            let now = Instant::now();
+            let mut waited = Duration::ZERO;
             let read = reports.read(now, |_, arrived, _| {
                 waited = now.saturating_duration_since(arrived);
                 true

@@ -134,7 +134,8 @@ fn node_with_an_expired_liveness_lease_stops_sending_to_a_client_silent_for_thre
 #[test]
 fn event_loop_lag_counts_process_stalls_both_before_and_during_socket_polling() {
     let iteration_start = Instant::now();
-    let (wait, stopped) = (Duration::from_millis(20), Duration::from_secs(1));
+    let wait = Duration::from_millis(20);
+    let stopped = Duration::from_secs(1);
     // Two cases: the process stalls while polling, or stalls before polling and then polls with a
     // zero timeout.
     assert_eq!(

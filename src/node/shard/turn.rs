@@ -192,7 +192,8 @@ impl TurnServer {
         if !self.settings.open.load(Ordering::Relaxed) {
             return Err(TurnError::NoCapacity);
         }
-        let (mut all, now_s) = (self.lock(), self.started.elapsed().as_secs());
+        let mut all = self.lock();
+        let now_s = self.started.elapsed().as_secs();
         let own = all.by_participant.get(&sid);
         if own.is_some_and(|own| is_quota_reached(own, self.settings.per_participant, now_s)) {
             return Err(TurnError::Quota);

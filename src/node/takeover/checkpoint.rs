@@ -119,7 +119,9 @@ impl CheckpointSender {
     ) {
         let state = self.takeover.group.state();
         let successor = snapshot.path.as_ref().and_then(|path| path.successor);
-        let (cipher, sid, wall) = (&self.takeover.cipher, &session.sid, wall_clock_ms());
+        let cipher = &self.takeover.cipher;
+        let sid = &session.sid;
+        let wall = wall_clock_ms();
         // SDP descriptions are large and rarely change. Encrypt them separately, so that later
         // snapshots can omit them.
         let descriptions = snapshot.descriptions.take();

@@ -121,7 +121,9 @@ mod tests {
 
     #[test]
     fn snapshot_decryption_fails_with_the_wrong_secret_or_participant_or_snapshot_type() {
-        let (alice, bob, sealed) = ("PA_a".into(), "PA_b".into(), seal(WALL_MS));
+        let alice = "PA_a".into();
+        let bob = "PA_b".into();
+        let sealed = seal(WALL_MS);
         assert_eq!(open(&sealed), Some(SessionSnapshot::default()));
         assert_eq!(cipher().open::<SessionSnapshot>(&bob, &sealed), None);
         let other = SnapshotCipher::new("another secret".into());
@@ -142,7 +144,8 @@ mod tests {
 
     #[test]
     fn snapshot_encryption_key_rotates_hourly() {
-        let (first, next) = (seal(WALL_MS), seal(WALL_MS + PERIOD_MS));
+        let first = seal(WALL_MS);
+        let next = seal(WALL_MS + PERIOD_MS);
         assert_ne!(next[..8], first[..8]);
         assert_eq!(open(&[&next[..8], &first[8..]].concat()), None);
         assert!(open(&next).is_some());

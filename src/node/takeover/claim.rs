@@ -80,7 +80,8 @@ impl Takeover {
             .into_iter()
             .map(|(node, timeout)| self.request(&claim.session, node, timeout))
             .collect();
-        let (mut replies, mut is_proxied) = (Vec::new(), false);
+        let mut replies = Vec::new();
+        let mut is_proxied = false;
         while let Some(response) = requests.next().await {
             let Some((node, mut reply)) = response else {
                 continue;
@@ -146,7 +147,8 @@ impl Takeover {
 
     /// Returns the nodes to send a takeover claim to, each with its RPC timeout.
     fn recipients(&self, claim: &Claim) -> Vec<(NodeId, Duration)> {
-        let (state, mesh) = (self.group.state(), self.hub.mesh());
+        let state = self.group.state();
+        let mesh = self.hub.mesh();
         let links = mesh.health();
         let SessionRef { room, sid, .. } = &claim.session;
         let nodes = self.hub.takeover_sources(room, sid, claim.previous_home);
@@ -257,11 +259,10 @@ impl Takeover {
 #[tonic::async_trait]
 impl Claims for Takeover {
     async fn claim(&self, request: ClaimRequest) -> ClaimReply {
-        let (room, sid) = (
-            RoomName(request.room.clone()),
-            ParticipantSid(request.sid.clone()),
-        );
-        let (new_home, epoch) = (NodeId(request.new_home), Epoch(request.epoch));
+        let room = RoomName(request.room.clone());
+        let sid = ParticipantSid(request.sid.clone());
+        let new_home = NodeId(request.new_home);
+        let epoch = Epoch(request.epoch);
         self.store.put_claim(Instant::now(), &sid, new_home, epoch);
         let restored = self
             .store

@@ -35,7 +35,9 @@ impl Enforcers {
 impl Takeover {
     /// Starts a task that enforces the room's mutes and permissions on restored connections.
     pub(super) fn start_enforcing(&self, session: SessionRef, mut media: RestoredMedia) {
-        let (group, node, key) = (self.group.clone(), self.node, session.key);
+        let group = self.group.clone();
+        let node = self.node;
+        let key = session.key;
         let (stop, mut stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
             let room_in = |state: &State| state.rooms.get(&session.room).map(Arc::clone);

@@ -269,7 +269,8 @@ impl History {
         }
         entry.takeover.adopted = Some((UnixMillis(wall_clock_ms()), how));
         let took = entry.decided.elapsed();
-        let (room, cause) = (entry.takeover.room.clone(), entry.takeover.cause);
+        let room = entry.takeover.room.clone();
+        let cause = entry.takeover.cause;
         drop(record);
         observe(&self.metrics.takeover_adoption, how.name(), took);
         info!(

@@ -358,9 +358,12 @@ impl StoredCheckpoint {
             // Connection snapshots are invalid in a new epoch.
             parts.publisher.clear();
             parts.subscriber.clear();
-            (self.received_at, self.unneeded_since) = ([None; 2], None);
+            self.received_at = [None; 2];
+            self.unneeded_since = None;
         }
-        (parts.room, parts.sid, parts.epoch) = (new.room, new.sid, new.epoch);
+        parts.room = new.room;
+        parts.sid = new.sid;
+        parts.epoch = new.epoch;
         parts.number = new.number;
         // Outdated descriptions must not be restored.
         if new

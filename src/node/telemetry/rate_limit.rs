@@ -44,7 +44,8 @@ impl LogLimiter {
         );
         for kind in call_sites.into_values() {
             if let Some(suppressed @ 1..) = kind.count.checked_sub(LOGGED_MAX) {
-                let (module, event) = (kind.target, kind.message);
+                let module = kind.target;
+                let event = kind.message;
                 tracing::warn!(suppressed, module, event, "repeated log events suppressed");
             }
         }
@@ -113,7 +114,8 @@ mod tests {
 
     #[test]
     fn excess_log_events_are_suppressed_and_counted() {
-        let (log, limiter) = (Log::default(), LogLimiter::default());
+        let log = Log::default();
+        let limiter = LogLimiter::default();
         let writer = log.clone();
         let logs = tracing_subscriber::fmt()
             .with_ansi(false)

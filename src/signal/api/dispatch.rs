@@ -77,10 +77,8 @@ fn check_deployment(name: &str) -> Result<(), ApiError> {
 
 fn delete(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::DeleteAgentDispatchRequest = request.read()?;
-    let (room, id) = (
-        request.require_admin(&body.room)?,
-        DispatchId(body.dispatch_id),
-    );
+    let room = request.require_admin(&body.room)?;
+    let id = DispatchId(body.dispatch_id);
     let command = AgentCommand::DeleteDispatch(room.clone(), id.clone());
     Ok(Selection { room, id }.propose(command))
 }

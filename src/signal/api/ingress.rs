@@ -221,7 +221,8 @@ pub(super) fn event_info(
 ) -> proto::IngressInfo {
     let mut state = state_of(room, publisher);
     if let Some((at, reason)) = end {
-        (state.ended_at, state.updated_at) = (nanos(at), nanos(at));
+        state.ended_at = nanos(at);
+        state.updated_at = nanos(at);
         state.set_status(Status::EndpointInactive);
         if !reason.is_client_initiated() && reason != LeaveReason::ParticipantRemoved {
             state.error = format!("the stream ended with reason {reason:?}");

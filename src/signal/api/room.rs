@@ -191,10 +191,8 @@ impl ApiRequest<'_> {
 fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let body: proto::CreateRoomRequest = request.read()?;
-    let (name, preset) = (
-        request.room_name(body.name.clone())?,
-        body.room_preset.clone(),
-    );
+    let name = request.room_name(body.name.clone())?;
+    let preset = body.room_preset.clone();
     request.check_metadata(&body.metadata)?;
     if body.agents.len()
         > limit::configured(request.config.limits.dispatches_max, limit::DISPATCHES_MAX)
@@ -247,10 +245,8 @@ fn transfer(
     command: impl FnOnce(RoomName, Identity, Box<CreateRoom>) -> Command,
 ) -> Result<Call, ApiError> {
     let body: proto::MoveParticipantRequest = request.read()?;
-    let (room, identity) = (
-        request.require_admin(&body.room)?,
-        identity(&body.identity)?,
-    );
+    let room = request.require_admin(&body.room)?;
+    let identity = identity(&body.identity)?;
     request.require(|video| video.destination_room == body.destination_room)?;
     let destination = request.default_room(body.destination_room, ids)?;
     if destination.name == room {

@@ -173,7 +173,8 @@ fn room_service_lists_updates_mutes_and_removes_participants() {
     assert!(world.state.revocations.is_empty());
     let revoke = json!({"room": "room", "identity": "alice", "revokeTokenTs": WALL.0 / 1000});
     run(&mut world, "RemoveParticipant", revoke).expect("the log revokes for an absent identity");
-    let (room, alice) = (RoomName::from("room"), Identity::from("alice"));
+    let room = RoomName::from("room");
+    let alice = Identity::from("alice");
     assert!(
         world
             .state

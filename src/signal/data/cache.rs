@@ -85,7 +85,8 @@ impl Cache {
 
     /// Caches a message, unless it is a duplicate, is unreliable or has no sequence number.
     pub fn push(&mut self, sent: CachedMessage) {
-        let (at, message) = (sent.at, &sent.message);
+        let at = sent.at;
+        let message = &sent.message;
         if !message.is_replayable() {
             return;
         }

@@ -117,7 +117,8 @@ struct Get {
 
 impl BlobReads {
     pub(super) fn handle_get(&mut self, core: &mut Core, request: proto::GetDataBlobRequest) {
-        let (id, limits) = (request.request_id, &core.config.limits);
+        let id = request.request_id;
+        let limits = &core.config.limits;
         let Some(key) = request.key else {
             return core.respond(
                 id,

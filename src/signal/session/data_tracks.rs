@@ -212,8 +212,10 @@ impl Live {
 
     /// Notifies the client of changes to its data tracks and data subscriptions.
     pub(super) fn reconcile_data_tracks(&mut self, core: &mut Core) {
-        let (room, me) = (Arc::clone(&self.room), Arc::clone(&self.me));
-        let (own, subscriptions) = (&me.data_tracks, &me.data_subscriptions);
+        let room = Arc::clone(&self.room);
+        let me = Arc::clone(&self.me);
+        let own = &me.data_tracks;
+        let subscriptions = &me.data_subscriptions;
         if self.data_tracks.published != *own {
             let sent = std::mem::replace(&mut self.data_tracks.published, own.clone());
             for (_, track) in sent
@@ -359,7 +361,9 @@ fn subscribe(core: &mut Core, tracks: BTreeMap<TrackSid, (Identity, bool)>) {
 }
 
 pub(super) fn propose(core: &mut Core, change: DataTrackChange, purpose: Purpose) -> bool {
-    let (room, identity, sid) = (core.room.clone(), core.identity.clone(), core.sid.clone());
+    let room = core.room.clone();
+    let identity = core.identity.clone();
+    let sid = core.sid.clone();
     core.propose(
         Command::UpdateDataTracks {
             room,

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn resumed_client_learns_only_of_absent_participants_that_it_could_see() {
-        let (mut world, mut departures) = (World::new(), Departures::default());
+        let mut world = World::new();
+        let mut departures = Departures::default();
         let mut visit = |world: &mut World, identity: &str| {
             let mut claims = claims(identity);
             claims.video.get_or_insert_default().hidden = identity == "hidden";
@@ -225,9 +226,11 @@ mod tests {
 
     #[test]
     fn departures_are_bounded_in_number_and_age() {
-        let (mut world, mut departures) = (World::new(), Departures::default());
+        let mut world = World::new();
+        let mut departures = Departures::default();
         world.join_default("alice");
-        let (event, room) = (left(&world, "alice"), RoomName::from("room"));
+        let event = left(&world, "alice");
+        let room = RoomName::from("room");
         for _ in 0..=KEPT_MAX {
             departures.record(UnixMillis(0), &room, &event);
         }

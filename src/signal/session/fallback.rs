@@ -263,7 +263,8 @@ impl Fallback {
         self.selected = None;
         self.cancel_timers();
         core.media(media::Command::SetCandidateProtocol(protocol));
-        let (room, identity) = (core.room.clone(), core.identity.clone());
+        let room = core.room.clone();
+        let identity = core.identity.clone();
         core.propose(
             Command::SetCandidateProtocol {
                 room,
@@ -276,7 +277,8 @@ impl Fallback {
     }
 
     fn cancel_timers(&mut self) {
-        (self.check_by, self.handshake_by) = (None, [None; 2]);
+        self.check_by = None;
+        self.handshake_by = [None; 2];
     }
 }
 

@@ -41,7 +41,8 @@ impl Leaving {
     pub(super) fn propose(core: &mut Core, reason: LeaveReason, epoch: Option<Epoch>) -> Self {
         core.close_signal();
         core.proposals.clear();
-        let (room, identity) = (core.room.clone(), core.identity.clone());
+        let room = core.room.clone();
+        let identity = core.identity.clone();
         let sid = core.sid.clone();
         let command = Command::Leave {
             room,
@@ -235,7 +236,8 @@ impl Live {
         };
         claims.attributes.remove(JOB_ATTRIBUTE);
         let video = claims.video.get_or_insert_default();
-        (video.room, video.room_admin) = (name.to_string(), false);
+        video.room = name.to_string();
+        video.room_admin = false;
         let token = token::create(claims, &key, &secret).unwrap_or_default();
         // Also send `RefreshToken`, because SDKs built on LiveKit's Rust SDK ignore the token in
         // `RoomMoved` when they reconnect.

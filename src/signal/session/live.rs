@@ -649,7 +649,8 @@ fn is_visible_change(before: &Track, track: &Track) -> bool {
             codec.fmtp.clear();
             codec.mid.clear();
             for layer in &mut codec.layers {
-                (layer.ssrc, layer.repair_ssrc) = (0, 0);
+                layer.ssrc = 0;
+                layer.repair_ssrc = 0;
             }
         }
         track

@@ -181,10 +181,12 @@ impl Live {
 
 /// Removes the candidates from an SDP and returns them as trickle messages (RFC 8838).
 fn take_candidates(sdp: &mut String) -> Vec<proto::TrickleRequest> {
-    let (mut rest, mut trickles) = (String::new(), Vec::new());
+    let mut rest = String::new();
+    let mut trickles = Vec::new();
     // Track the current media section and its MID. The media engine writes all ICE candidates into
     // one section, after the `a=mid` line.
-    let (mut sections, mut mid) = (0_u32, "");
+    let mut sections = 0_u32;
+    let mut mid = "";
     for line in sdp.split_inclusive('\n') {
         let attribute = line.trim_end().strip_prefix("a=").unwrap_or_default();
         sections += u32::from(line.starts_with("m="));

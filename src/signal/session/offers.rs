@@ -100,7 +100,8 @@ mod tests {
     #[test]
     fn offer_flood_is_rate_limited_and_keeps_the_newest_offer() {
         let mut world = World::new();
-        let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+        let alice = world.join_default("alice");
+        let bob = world.join_default("bob");
         for id in 1..=500 {
             world.send_request(alice, offer(id, 1000));
         }

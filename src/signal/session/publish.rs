@@ -396,7 +396,8 @@ impl Live {
         for described in codecs {
             let used = described.mime.clone();
             if let Some(asked) = merge(&mut track.codecs, described) {
-                let (room, participant) = (&core.room, &core.sid);
+                let room = &core.room;
+                let participant = &core.sid;
                 tracing::info!(%room, %participant, track = %sid, asked, used, "fell back to a codec that the client offers");
             }
         }

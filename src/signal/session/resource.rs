@@ -168,7 +168,8 @@ impl Live {
                 core.output(Output::Http { id, result });
             }
             Event::DescriptionRefused { reason, .. } => {
-                let (id, result) = (resource.negotiating.0, Err(HttpError::bad_request(reason)));
+                let id = resource.negotiating.0;
+                let result = Err(HttpError::bad_request(reason));
                 core.output(Output::Http { id, result });
                 // A failed ICE restart leaves the session as it is (RFC 9725 §4.3.3).
                 if id == 0 {

@@ -115,8 +115,10 @@ impl Live {
     /// Returns the encoded `ParticipantInfo` of all other visible participants, and records that the
     /// client has received them.
     pub(super) fn others(&mut self, core: &mut Core) -> Vec<Bytes> {
-        let (infos, all) = (std::mem::take(&mut core.infos), &self.room.participants);
-        (self.sent.list, self.sent.version) = (List::clone(all), self.room.version);
+        let infos = std::mem::take(&mut core.infos);
+        let all = &self.room.participants;
+        self.sent.list = List::clone(all);
+        self.sent.version = self.room.version;
         let info = |one: &Arc<Participant>| {
             let is_other = one.identity != self.me.identity && core.kind.view().shows(one);
             is_other.then(|| infos.of(one, &core.config.region))
@@ -136,7 +138,8 @@ impl Live {
         if !core.connected || batch.room.version <= self.sent.version {
             return;
         }
-        let (sent, reports_replaced) = (&mut self.sent, core.protocol < 12);
+        let sent = &mut self.sent;
+        let reports_replaced = core.protocol < 12;
         let shared = batch.shared_updates(&sent.list, core.kind.view());
         if let Some(updates) = shared
             && sent.postponed.is_empty()
@@ -147,7 +150,8 @@ impl Live {
             }
         } else {
             let is_due = |one: &Participant| !sent.is_postponed(&one.sid);
-            let (view, region) = (core.kind.view(), &core.config.region);
+            let view = core.kind.view();
+            let region = &core.config.region;
             let infos = batch.changes_since(&sent.list, view, region, is_due, reports_replaced);
             send_updates(core, &infos);
         }
@@ -282,7 +286,8 @@ impl Live {
             return None;
         }
         let info = convert::participant_info(participant, &core.config.region).encode_to_vec();
-        let (sent, rate) = (&mut self.sent, core.config.limits.update_bytes_per_second);
+        let sent = &mut self.sent;
+        let rate = core.config.limits.update_bytes_per_second;
         sent.postponed.remove(&participant.sid);
         // A viewer's own record stays out of the list, which would otherwise need its own copy.
         if core.kind.is_logged() || participant.sid != core.sid {

@@ -67,7 +67,8 @@ pub fn viewer_of_token(
     }
     viewer.version = claim.version.saturating_add(1);
     if claim.is_active {
-        (viewer.state, viewer.activate_by) = (ParticipantState::Active, None);
+        viewer.state = ParticipantState::Active;
+        viewer.activate_by = None;
     }
     Ok(viewer)
 }
@@ -247,7 +248,8 @@ impl Live {
             .rfind(|one| one.sender == sender);
         let earlier = earlier.map(|one| one.due);
         let is_new = self.introduce(core, sender, message);
-        let (channel, payload) = (message.channel, message.payload.clone());
+        let channel = message.channel;
+        let payload = message.payload.clone();
         match is_new.then(|| core.now + INTRODUCTION_DELAY).or(earlier) {
             Some(due) => {
                 let delayed = Delayed {

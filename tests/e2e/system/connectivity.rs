@@ -33,7 +33,9 @@ struct Testbed {
 
 impl Testbed {
     fn start(more: &Value) -> Result<Self> {
-        let (folder, port, metrics_port) = (TempDir::new()?, free_tcp()?, free_tcp()?);
+        let folder = TempDir::new()?;
+        let port = free_tcp()?;
+        let metrics_port = free_tcp()?;
         let mut settings = json!({
             "tls": tls::issue(folder.path(), &format!("DNS:{NAME}"))?,
             "rtc": { "tcp_port": port, "shards": 2 },
@@ -146,7 +148,8 @@ async fn allocate(tunnel: &Tunnel) -> Result<Connection> {
 }
 
 async fn health(tunnel: &Tunnel) -> Result<()> {
-    let (mut line, mut status) = (tunnel.open().await?, [0; 12]);
+    let mut line = tunnel.open().await?;
+    let mut status = [0; 12];
     line.io.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
     line.io.read_exact(&mut status).await?;
     ensure!(status.ends_with(b"200"), "{}", status.escape_ascii());
@@ -207,10 +210,8 @@ async fn turn_server_rejects_forbidden_peers_and_invalid_requests() -> Result<()
     let anna = testbed.join(1, ["room", "anna"], None).await?;
     let mut tunnel = testbed.login(&anna).await?;
     let mut line = allocate(&tunnel).await?;
-    let (port, cluster) = (
-        testbed.media(1).port(),
-        testbed.cluster.nodes[0].cluster_address(),
-    );
+    let port = testbed.media(1).port();
+    let cluster = testbed.cluster.nodes[0].cluster_address();
     // Peers that TURN must refuse: node 3's IP address with node 1's media port, and IP addresses
     // outside the cluster.
     let outside = [
@@ -255,7 +256,8 @@ async fn turn_server_rejects_forbidden_peers_and_invalid_requests() -> Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_reload_accepts_a_renewal_and_ignores_an_invalid_key() -> Result<()> {
     let testbed = Testbed::start(&json!({}))?;
-    let (old, new) = (testbed.tls(NAME)?, testbed.tls("new.test")?);
+    let old = testbed.tls(NAME)?;
+    let new = testbed.tls("new.test")?;
     refused(health(&new).await, "UnrecognisedName")?;
     ensure!(
         health(&testbed.plain(Framing::Ice)).await.is_err(),

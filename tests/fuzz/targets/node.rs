@@ -147,7 +147,8 @@ impl LocalNode {
     }
 
     fn join(&mut self, name: &str, home: u64) {
-        let (room, sid) = (RoomName::from("r"), sid(name));
+        let room = RoomName::from("r");
+        let sid = sid(name);
         if home == 1 && !self.rooms.has_session(&room, &sid) {
             let (inbox, receiver) = Inbox::new();
             self.rooms.register(&room, &sid, &name.into(), &inbox);
@@ -272,7 +273,8 @@ impl LocalNode {
     }
 
     fn liveness_event(&mut self, from: NodeId, draw: &mut Draw<'_>) {
-        let (now, start) = (self.now, self.now);
+        let now = self.now;
+        let start = self.now;
         match draw.byte() % 6 {
             0 => {
                 if let Ok(reply) = PingReply::decode(draw.bytes()) {

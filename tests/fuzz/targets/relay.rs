@@ -50,7 +50,8 @@ pub(crate) fn sealed(bytes: &[u8]) {
         boot: BootId(node),
     };
     let key = || DirectionKey::derive(&[7; 32], 0, end(1), end(2));
-    let (sender, receiver) = (key(), key());
+    let sender = key();
+    let receiver = key();
     let mut window = ReplayWindow::default();
     let mut accepted = std::collections::BTreeSet::new();
     for number in 1..=32 {

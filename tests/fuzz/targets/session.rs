@@ -115,7 +115,8 @@ impl World {
     }
 
     fn join(&mut self, draw: &mut Draw<'_>) {
-        let (claims, parameters) = (claims(draw), parameters(draw));
+        let claims = claims(draw);
+        let parameters = parameters(draw);
         let session = Session::join(
             self.now,
             Joining {

@@ -54,7 +54,8 @@ pub(crate) fn render(report: &Report) -> String {
     let row = |(name, value): (&str, String)| format!("<tr><td>{name}<td>{}", escape(&value));
     let rows: String = report.rows().into_iter().map(row).collect();
     let plots = PLOTS.map(|(title, lines)| plot(title, lines, &report.samples));
-    let (profile, outcome) = (&report.profile, report.outcome);
+    let profile = &report.profile;
+    let outcome = report.outcome;
     let title = format!(
         "{}: {} × {} participants",
         profile.name, profile.rooms, profile.size
@@ -78,7 +79,8 @@ fn plot(title: &str, lines: &[Line], samples: &[Sample]) -> String {
     let x = |second: usize| WIDTH * second as f64 / seconds as f64;
     let unmeasured = samples.iter().filter(|one| one.phase != Phase::Measuring);
     let start = x(unmeasured.count());
-    let (mut legend, mut paths) = (String::new(), String::new());
+    let mut legend = String::new();
+    let mut paths = String::new();
     for ((name, value), colour) in lines.iter().zip(COLOURS) {
         let y = |one: &Sample| HEIGHT * (1.0 - value(one).max(0.0) / top);
         let point = |one: &Sample| format!("{:.1},{:.1} ", x(one.second), y(one));

@@ -141,7 +141,8 @@ impl Load {
     /// Runs the participant with this `number` until the run ends.
     pub(crate) async fn participate(self: Arc<Self>, number: u64) {
         let size = u64::from(self.profile.size);
-        let (room, seat) = (number / size, (number % size) as u32);
+        let room = number / size;
+        let seat = (number % size) as u32;
         let options = self.options(number, &room.to_string(), seat < self.profile.publishers);
         if let Err(error) = self.attend(options, seat).await {
             self.events().errors.push(describe(&error));
@@ -149,7 +150,8 @@ impl Load {
     }
 
     async fn attend(self: &Arc<Self>, options: Options, seat: u32) -> Result<()> {
-        let (begun, publishes) = (Instant::now(), options.publishes);
+        let begun = Instant::now();
+        let publishes = options.publishes;
         let mut client = Client::connect(options).await?;
         self.events().join_times.push(begun.elapsed());
         let mut senders = JoinSet::new();
@@ -176,11 +178,10 @@ impl Load {
 
     /// Records packets until the run or the session ends.
     async fn receive(&self, client: &mut Client, seat: u32, begun: Instant) {
-        let (mut tracks, expected) = (HashSet::new(), self.profile.subscriptions(seat));
-        let (mut stop, mut check) = (
-            self.stop.subscribe(),
-            tokio::time::interval(Duration::from_secs(1)),
-        );
+        let mut tracks = HashSet::new();
+        let expected = self.profile.subscriptions(seat);
+        let mut stop = self.stop.subscribe();
+        let mut check = tokio::time::interval(Duration::from_secs(1));
         self.events().complete += u64::from(expected == 0);
         loop {
             let packet = tokio::select! {

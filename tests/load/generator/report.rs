@@ -286,7 +286,8 @@ mod tests {
         assert_eq!(outcome(|_, events| events.complete = 1), "not_delivered");
         assert_eq!(outcome(|one, _| one.connected = 1), "not_delivered");
         let is_late = |one: &mut Sample, _: &mut Events| {
-            (one.late_frames_percent, one.received_per_second) = (10.0, 50.0);
+            one.late_frames_percent = 10.0;
+            one.received_per_second = 50.0;
         };
         assert_eq!(outcome(is_late), "generator_saturated");
     }

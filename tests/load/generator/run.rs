@@ -57,7 +57,8 @@ impl Sampler {
     async fn sample(&mut self, phase: Phase) {
         self.ticks.tick().await;
         let before = std::mem::replace(&mut self.previous, Counters::read(&self.load));
-        let (now, mut events) = (&self.previous, self.load.events());
+        let now = &self.previous;
+        let mut events = self.load.events();
         let seconds = (now.at - before.at).as_secs_f64();
         let mut latencies = std::mem::take(&mut events.latencies);
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
@@ -86,7 +87,8 @@ impl Sampler {
     }
 
     async fn run(&mut self, seconds: u32) {
-        let (load, total) = (self.load.clone(), self.load.profile.participants());
+        let load = self.load.clone();
+        let total = self.load.profile.participants();
         let is_pending = |done: fn(&crate::participant::Events) -> u64| {
             let events = load.events();
             done(&events) + (events.errors.len() as u64) < total
@@ -110,7 +112,8 @@ impl Sampler {
 
 /// Starts each participant at its time. Ends when all have left.
 async fn start_participants(load: Arc<Load>) {
-    let (start, mut participants) = (tokio::time::Instant::now(), JoinSet::new());
+    let start = tokio::time::Instant::now();
+    let mut participants = JoinSet::new();
     for number in 0..load.profile.participants() {
         if let Some(rate) = load.profile.join_rate {
             let delay = Duration::from_secs_f64(number as f64 / f64::from(rate));

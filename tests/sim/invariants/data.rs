@@ -165,7 +165,8 @@ impl Invariant for ExactlyOnce {
         // Nodes cache messages for 20 s, so a client may miss some after a longer outage. The
         // threshold is 18 s, because a client notices an outage only after a delay.
         let was_away = *away >= secs(18);
-        let (is_first, last) = (last.is_none(), last.unwrap_or(0));
+        let is_first = last.is_none();
+        let last = last.unwrap_or(0);
         let is_lost = |missing| {
             if is_new || is_first {
                 self.is_owed(own, sender, missing)

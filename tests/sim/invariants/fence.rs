@@ -53,7 +53,8 @@ impl Invariant for EpochOrder {
                 "node {node} sends {track} of epoch {epoch} to {subscriber} after node {by} sent epoch {highest}"
             ));
         }
-        (*highest, *by) = (*epoch, *node);
+        *highest = *epoch;
+        *by = *node;
         Ok(())
     }
 }

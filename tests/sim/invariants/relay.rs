@@ -33,7 +33,8 @@ impl Invariant for RelaysMatchRoutes {
                 continue;
             };
             let own = NodeId(node.id);
-            let (mut outgoing, mut incoming) = (BTreeSet::new(), BTreeSet::new());
+            let mut outgoing = BTreeSet::new();
+            let mut incoming = BTreeSet::new();
             for room in process.fed_state.rooms.values() {
                 for (track, routes) in room.routes.iter() {
                     for route in routes {
@@ -52,7 +53,8 @@ impl Invariant for RelaysMatchRoutes {
                 .flat_map(|(track, nodes)| nodes.iter().map(|node| (track.clone(), *node)))
                 .collect();
             if sends != outgoing {
-                let (sends, wanted) = (sends.len(), outgoing.len());
+                let sends = sends.len();
+                let wanted = outgoing.len();
                 return Err(format!(
                     "node {} relays {sends} tracks, expected {wanted}",
                     node.id

@@ -86,7 +86,8 @@ impl Simulation {
                 && session.region == region
                 && self.rng.per_mille(per_mille)
             {
-                (session.is_connected, session.since) = (false, self.now);
+                session.is_connected = false;
+                session.since = self.now;
                 let longest = if self.rng.per_mille(200) {
                     43_000
                 } else {
@@ -108,7 +109,8 @@ impl Simulation {
     }
 
     fn join_of(&mut self, index: usize, at: usize, sid: ParticipantSid) -> Box<Join> {
-        let (client, site) = (&self.clients[index], &self.regions[at].site);
+        let client = &self.clients[index];
+        let site = &self.regions[at].site;
         let home = site.nodes[self.rng.below(3) as usize];
         let create = CreateRoom {
             sid: format!("RM_{sid}").into(),
@@ -125,7 +127,8 @@ impl Simulation {
     fn join(&mut self, index: usize, at: usize) {
         let sid = ParticipantSid::from(format!("PA_{index}_{}", self.now));
         let join = self.join_of(index, at, sid.clone());
-        let (room, identity) = (join.room.clone(), join.identity.clone());
+        let room = join.room.clone();
+        let identity = join.identity.clone();
         let region = &mut self.regions[at];
         if !region.is_up() || region.site.apply(Command::Join(join)).result.is_err() {
             return;
@@ -201,7 +204,9 @@ impl Simulation {
         session.term_max = session.term_max.max(term);
         session.came_from =
             (session.is_connected && self.now > session.since + 3_000).then_some(session.region);
-        (session.region, session.is_connected, session.since) = (at, true, self.now);
+        session.region = at;
+        session.is_connected = true;
+        session.since = self.now;
         self.cover(if rejoins { "rejoin" } else { "resume" });
     }
 
@@ -210,8 +215,10 @@ impl Simulation {
         let Some(session) = &client.session else {
             return;
         };
-        let (room, identity) = (client.room.into(), client.identity.as_str().into());
-        let (own, sid) = (session.region, session.sid.clone());
+        let room = client.room.into();
+        let identity = client.identity.as_str().into();
+        let own = session.region;
+        let sid = session.sid.clone();
         let (at, command) = match self.rng.below(100) {
             0..20 => return self.reconnect(index, other),
             20..25 => (own, fixture::leave(client.room, &client.identity)),

@@ -34,7 +34,8 @@ impl Simulation {
     }
 
     fn inject(&mut self) -> Result<(), Violation> {
-        let (at, other) = (self.any_region(), self.any_region());
+        let at = self.any_region();
+        let other = self.any_region();
         let longest = if self.rng.per_mille(300) {
             110_000
         } else {

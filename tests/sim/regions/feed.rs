@@ -60,8 +60,10 @@ impl Feed {
 
 impl Simulation {
     pub(super) fn step_feed(&mut self, from: usize, to: usize) {
-        let (now, is_late) = (self.now, self.has(RegionBug::LateBatches));
-        let (exporter, importer) = (&self.regions[from], &self.regions[to]);
+        let now = self.now;
+        let is_late = self.has(RegionBug::LateBatches);
+        let exporter = &self.regions[from];
+        let importer = &self.regions[to];
         let feed = &mut self.feeds[from][to];
         let is_known = feed.heard_at > 0 || importer.site.state.region(&exporter.site.name).is_ok();
         if !exporter.is_up() || !importer.is_up() || !is_known || now < feed.cut_until {
@@ -70,7 +72,8 @@ impl Simulation {
         let state = &exporter.site.state;
         if now >= feed.sent_at + HEARTBEAT || state.revision > feed.sent.revision && !is_late {
             let batch = state.export_since(&feed.sent).expect("has regions");
-            (feed.sent, feed.sent_at) = (state.clone(), now);
+            feed.sent = state.clone();
+            feed.sent_at = now;
             if batch.records.is_empty() || !std::mem::take(&mut feed.skips) {
                 feed.in_flight
                     .push_back((now + feed.delay, encode_batch(&batch), state.clone()));
@@ -88,16 +91,19 @@ impl Simulation {
 
     fn receive(&mut self, from: usize, to: usize, mut batch: Batch, state: State) {
         self.plant(from, to, &mut batch);
-        let (name, now) = (self.regions[from].site.name.clone(), self.instant());
+        let name = self.regions[from].site.name.clone();
+        let now = self.instant();
         let told = if self.has(RegionBug::ConflictsNotRetried) {
             self.base.instant(Time(0))
         } else {
             now
         };
-        let (importer, feed) = (&mut self.regions[to], &mut self.feeds[from][to]);
+        let importer = &mut self.regions[to];
+        let feed = &mut self.feeds[from][to];
         if importer.site.import(told, &name, batch).is_ok() {
             importer.seen.last_batch_at.insert(name, now);
-            (feed.received, feed.heard_at) = (state, self.now);
+            feed.received = state;
+            feed.heard_at = self.now;
         } else {
             feed.reopen(self.now);
             self.cover("gap refused");

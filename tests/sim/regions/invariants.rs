@@ -228,7 +228,8 @@ impl Simulation {
     pub(super) fn check_agreement(&self) -> Result<(), Violation> {
         let first = self.regions[0].site.shared_view();
         for (at, region) in self.regions.iter().enumerate() {
-            let (state, view) = (&region.site.state, region.site.shared_view());
+            let state = &region.site.state;
+            let view = region.site.shared_view();
             self.check("agreement", view == first, || {
                 format!(
                     "r0 and r{at} differ in {:?}",

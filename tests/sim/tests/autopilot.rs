@@ -49,7 +49,8 @@ struct World {
 
 impl World {
     fn new(seed: u64, has_bug: bool) -> Self {
-        let (mut rng, now) = (Rng::new(seed), Instant::now());
+        let mut rng = Rng::new(seed);
+        let now = Instant::now();
         let config = AutopilotConfig {
             voters: if rng.per_mille(700) { 3 } else { 5 },
             replace_after: Duration::from_secs(10),
@@ -97,7 +98,8 @@ impl World {
     }
 
     fn reaches(&self, from: NodeId, to: NodeId) -> bool {
-        let (from, to) = (&self.nodes[&from], &self.nodes[&to]);
+        let from = &self.nodes[&from];
+        let to = &self.nodes[&to];
         from.runs && to.runs && from.side == to.side
     }
 
@@ -108,7 +110,8 @@ impl World {
     }
 
     fn elect(&mut self, leader: Option<NodeId>) {
-        (self.leader, self.term) = (leader, self.term + 1);
+        self.leader = leader;
+        self.term += 1;
         (self.nodes.values_mut()).for_each(|node| node.acknowledged_at = None);
     }
 
@@ -132,13 +135,15 @@ impl World {
 
     fn restart(&mut self, id: NodeId) {
         let node = self.node(id);
-        (node.runs, node.stopping) = (true, None);
+        node.runs = true;
+        node.stopping = None;
     }
 
     /// Commits what the nodes and the failure detector propose.
     fn replicate(&mut self, leader: NodeId) {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-            let (now, is_reached) = (self.now, self.reaches(leader, id));
+            let now = self.now;
+            let is_reached = self.reaches(leader, id);
             let node = self.node(id);
             let mut record = fixture::node(id.0);
             record.zone = Some(node.zone.to_string());

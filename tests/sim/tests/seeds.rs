@@ -27,7 +27,8 @@ fn first_random_simulations_satisfy_all_invariants() {
 fn simulation_is_deterministic_for_the_same_seed() {
     for seed in [1, 17] {
         let plan = Plan::of_seed(seed);
-        let (one, other) = (run(&plan), run(&plan));
+        let one = run(&plan);
+        let other = run(&plan);
         assert_eq!(
             one.trace, other.trace,
             "seed {seed} gives two different runs"

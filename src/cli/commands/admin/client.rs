@@ -352,7 +352,8 @@ impl Client {
     pub(super) async fn backup(&mut self) -> anyhow::Result<Vec<u8>> {
         let request = self.unary(proto::BackupRequest {});
         let response = self.service.backup(request).await;
-        let (mut chunks, mut bytes) = (self.unpack(response)?, Vec::new());
+        let mut chunks = self.unpack(response)?;
+        let mut bytes = Vec::new();
         while let Some(next) = (chunks.message().await).map_err(|status| self.explain(&status))? {
             bytes.extend(next.chunk);
         }

@@ -497,7 +497,8 @@ pub(super) fn change(change: &proto::Change) -> String {
             "" => "-".to_owned(),
             room => format!("{} v{}", sanitize(room), event.room_version),
         };
-        let (kind, detail) = (kind(what).replace('_', " "), detail(what));
+        let kind = kind(what).replace('_', " ");
+        let detail = detail(what);
         let _ = writeln!(text, "{:>8}  {room:<24}  {kind:<22}  {detail}", at.revision);
     }
     text

@@ -79,7 +79,8 @@ fn node_that_misses_pings_is_not_declared_lost_while_its_messages_arrive() {
     let world = World::new();
     let voters = BTreeSet::from([NodeId(1), SUSPECT, WITNESS]);
     let mut detector = FailureDetector::new(NodeId(1), CONFIG);
-    let (state, all) = (&world.state, &voters);
+    let state = &world.state;
+    let all = &voters;
     detector.tick(&view(start, &liveness, all, state));
     let steps = detector.tick(&view(now, &liveness, all, state));
     let [Step::IndirectPing { suspicion, .. }] = &steps[..] else {

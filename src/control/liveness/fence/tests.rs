@@ -23,7 +23,8 @@ const fn config() -> GuardConfig {
 fn tick(since: Duration, echoed: Option<Duration>) -> Action {
     let start = Instant::now();
     let now = start + since;
-    let (leader, other) = (NodeId(1), NodeId(3));
+    let leader = NodeId(1);
+    let other = NodeId(3);
     let mut liveness = table_with_replies_at(start, [leader, other]);
     let world = World::new();
     let mut guard = Guard::new(config(), Lease::new(start), start);
@@ -63,7 +64,8 @@ fn lease_stays_valid_when_the_leader_is_reachable_only_by_a_detour() {
 #[test]
 fn node_asks_its_clients_to_reconnect_elsewhere_3_seconds_after_its_lease_expires() {
     let start = Instant::now();
-    let (leader, other) = (NodeId(1), NodeId(3));
+    let leader = NodeId(1);
+    let other = NodeId(3);
     let voters = BTreeSet::from([leader, NodeId(2), other]);
     let world = World::new();
     let mut guard = Guard::new(config(), Lease::new(start), start);
@@ -127,7 +129,8 @@ fn node_declared_lost_starts_renewing_its_lease_once_its_health_checks_pass() {
         (LossCause::Stalled, HEALTHY_FOR),
     ] {
         let start = Instant::now();
-        let (leader, other) = (NodeId(1), NodeId(3));
+        let leader = NodeId(1);
+        let other = NodeId(3);
         let voters = BTreeSet::from([leader, NodeId(2), other]);
         let mut world = World::new();
         let mut guard = Guard::new(config(), Lease::new(start), start);

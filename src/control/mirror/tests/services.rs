@@ -107,7 +107,8 @@ fn participant_forwarded_to_a_second_room_is_visible_and_removable_from_other_re
 
 fn act(site: &mut Site, step: usize, (what, choice): (u8, usize)) {
     let (room, other) = [("r", "s"), ("s", "r")][choice % 2];
-    let (identity, home) = (["a", "b"][choice / 2 % 2], site.nodes[0].0);
+    let identity = ["a", "b"][choice / 2 % 2];
+    let home = site.nodes[0].0;
     let all = jobs(&site.state);
     let job = all.get(choice % all.len().max(1));
     let worker = job

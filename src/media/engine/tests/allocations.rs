@@ -99,7 +99,8 @@ fn rtp_forwarding_makes_no_heap_allocation() {
     // Warm up: discover streams, fill buffers and tables, and select the highest layer.
     play(&mut world, alice, 0..200);
     let from = world.clients[alice].address;
-    let (mut sent, mut allocations) = (0, 0);
+    let mut sent = 0;
+    let mut allocations = 0;
     for number in 200..500 {
         for mut bytes in sealed(&mut world, alice, number) {
             let (allocated, out) = handle(&mut world, 0, from, &mut bytes);
@@ -121,7 +122,8 @@ fn rtp_retransmission_makes_no_heap_allocation() {
     world.run(CONNECT_TIME);
     play(&mut world, alice, 0..100);
     let from = world.clients[bob].address;
-    let (mut repeated, mut allocations) = (0, 0);
+    let mut repeated = 0;
+    let mut allocations = 0;
     for number in 100..200 {
         play(&mut world, alice, number..number + 1);
         let newest = world.clients[bob]
@@ -156,7 +158,9 @@ fn relaying_a_track_makes_no_heap_allocation_on_either_node() {
     world.offer(bob, captures::PY_V1_JOIN);
     play(&mut world, alice, 0..200);
     let from = world.clients[alice].address;
-    let (mut relayed, mut delivered, mut allocations) = (0, 0, 0);
+    let mut relayed = 0;
+    let mut delivered = 0;
+    let mut allocations = 0;
     for number in 200..400 {
         for mut bytes in sealed(&mut world, alice, number) {
             let (allocated, out) = handle(&mut world, 0, from, &mut bytes);

@@ -119,7 +119,8 @@ fn partitioned_home_refuses_to_proxy_a_client_whose_data_messages_are_not_yet_re
     });
     let mut call = Call::within(Protocol::V1, world);
     links(&mut call.world);
-    let (at, alice) = (call.world.now, call.alice);
+    let at = call.world.now;
+    let alice = call.alice;
     call.world.clients[alice].data(at, |sctp| sctp.send(at, takeover::RELIABLE, b"last"));
     let proxied = |call: &mut Call, client, was_cut_off| {
         let now = call.world.now;

@@ -35,7 +35,8 @@ fn rtt_excludes_the_time_a_receiver_report_spent_in_the_socket_buffer() {
     let report = report.expect("a sender report");
 
     // The receiver report's arrival time is 5 ms after the sender report was sent.
-    let (arrived, from) = (world.now, world.clients[bob].address.into());
+    let arrived = world.now;
+    let from = world.clients[bob].address.into();
     world.run(Duration::from_millis(40));
     let mut sealed = world.clients[bob].seal_rtcp(&report);
     assert!(!world.engines[0].handle_report(world.now, arrived, from, &mut sealed));

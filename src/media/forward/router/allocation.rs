@@ -98,7 +98,8 @@ impl Router {
         let Some(estimator) = &mut peer.estimator else {
             return;
         };
-        let (mut usage, mut demands) = (Usage::default(), SmallVec::<[Demand; 2]>::new());
+        let mut usage = Usage::default();
+        let mut demands = SmallVec::<[Demand; 2]>::new();
         for section in &peer.sections {
             let Some(&key) = self.by_sid.get(&section.track) else {
                 continue;
@@ -132,7 +133,8 @@ impl Router {
         };
         let mut budget = estimator.budget(now, usage);
         if !self.config.has_congestion_control {
-            (budget.mode, budget.bps) = (Mode::Upgrade, u64::MAX);
+            budget.mode = Mode::Upgrade;
+            budget.bps = u64::MAX;
         }
         allocate(&mut demands, budget, usage.audio);
         let allocated_bps = total(&demands);

@@ -25,7 +25,8 @@ impl Router {
             let link = self.links.get(&node).filter(|link| !link.is_removed);
             link.ok_or(Discard::UnknownLink)
         };
-        let (from, target) = (known(header.from)?.remote, known(header.target)?);
+        let from = known(header.from)?.remote;
+        let target = known(header.target)?;
         if header.from == header.target || target.detour.is_some() {
             return Err(Discard::UnknownLink);
         }

@@ -119,7 +119,8 @@ impl Router {
         binding: Binding,
         wire: &mut W,
     ) -> Result<(), Discard> {
-        let (header, mut payload) = (&packet.header, packet.payload);
+        let header = &packet.header;
+        let mut payload = packet.payload;
         let peer = self.peers.get_mut(&peer_id).ok_or(Discard::UnknownPeer)?;
         let section = &peer.demux.sections()[binding.section];
         let track = self
@@ -134,7 +135,8 @@ impl Router {
         let mut sequence = header.sequence;
         if binding.is_repair {
             let (original, rest) = payload.split_first_chunk().ok_or(Discard::Probe)?;
-            (sequence, payload) = (u16::from_be_bytes(*original), rest);
+            sequence = u16::from_be_bytes(*original);
+            payload = rest;
         }
         let (codec, clock_rate, has_repair) = section
             .codec(header.payload_type, binding.is_repair)

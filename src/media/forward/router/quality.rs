@@ -28,7 +28,9 @@ impl Router {
     /// Runs once a second.
     pub(super) fn update_quality(&mut self, now: Instant) {
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_connected) {
-            let (mut loss, mut video_loss, mut rtt) = (0, 0, None);
+            let mut loss = 0;
+            let mut video_loss = 0;
+            let mut rtt = None;
             for section in &peer.sections {
                 let track = self
                     .by_sid
@@ -38,13 +40,12 @@ impl Router {
                 let Some(subscription) = subscription.filter(|one| one.layer() != NO_LAYER) else {
                     continue;
                 };
-                let (reports, has_red) = (
-                    &subscription.cold.reports,
-                    Codec::from_mime(&section.mime) == Codec::Red,
-                );
+                let reports = &subscription.cold.reports;
+                let has_red = Codec::from_mime(&section.mime) == Codec::Red;
                 peer.quality
                     .observe(loss_points(section.kind, has_red, reports.fraction_lost()));
-                (loss, rtt) = (loss.max(reports.fraction_lost()), rtt.max(reports.rtt()));
+                loss = loss.max(reports.fraction_lost());
+                rtt = rtt.max(reports.rtt());
                 if section.kind == Kind::Video {
                     video_loss = video_loss.max(reports.fraction_lost());
                 }

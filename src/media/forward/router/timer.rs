@@ -285,7 +285,8 @@ impl Router {
         self.timers.nack = None;
         let mut missing = [0_u64; MISSING_MAX];
         for (_, track) in &mut self.tracks {
-            let (reference, source) = (track.reference, track.source);
+            let reference = track.reference;
+            let source = track.source;
             for (index, stream) in track.received_streams_mut() {
                 let (Some(at), Some(highest)) = (stream.nack.deadline(), stream.highest()) else {
                     continue;
@@ -398,7 +399,8 @@ impl Router {
                     .iter()
                     .any(|codec| codec.mime == "audio/red");
                 wants_remb |= feedback.remb && peer.arrivals.is_none();
-                let (kind, is_muted) = (track.kind, track.is_muted);
+                let kind = track.kind;
+                let is_muted = track.is_muted;
                 for (index, stream) in track.received_streams_mut() {
                     if !section.has_layer(index)
                         || stream.ssrc == 0

@@ -93,7 +93,8 @@ impl TemporalFilter {
         let has_waited = self.waited >= SYNC_WAIT_FRAMES_MAX && layer == 0;
         let is_switching_point = layer <= self.current && packet.descriptor.is_switching_up_point;
         if wanted <= self.current || packet.is_key_frame || is_switching_point || has_waited {
-            (self.current, self.waited) = (wanted, 0);
+            self.current = wanted;
+            self.waited = 0;
         } else if layer == self.current + 1 && packet.descriptor.is_layer_sync {
             self.current = layer;
         } else if layer > self.current {

@@ -201,7 +201,8 @@ fn retransmission_without_rtx_is_identical_to_the_original() {
         let without_time = |bytes: &[u8]| [&bytes[..17], &bytes[20..]].concat();
         assert_eq!(without_time(again), without_time(first));
     }
-    let (with_mid, without) = (fixture.wire.0[0].len(), fixture.wire.0[2].len());
+    let with_mid = fixture.wire.0[0].len();
+    let without = fixture.wire.0[2].len();
     assert!(without < with_mid);
     fixture.nack(99);
     fixture.nack(103);

@@ -54,7 +54,8 @@ impl Track {
                 let Some((catch_up, highest)) = catch_up.zip(stream.highest()) else {
                     continue;
                 };
-                let (until, started_at) = (catch_up.pace.until(context.now), context.started_at);
+                let until = catch_up.pace.until(context.now);
+                let started_at = context.started_at;
                 let oldest = highest.saturating_sub(stream.ring.capacity() as u64);
                 let cached = (catch_up.next.max(oldest)..=highest)
                     .filter_map(|one| SharedPacket::find(&stream.ring, one, started_at));
@@ -91,7 +92,8 @@ impl Track {
             .iter_mut()
             .filter(|one| one.is_catching_up())
         {
-            let (peer, layer) = (subscription.peer, usize::from(subscription.layer()));
+            let peer = subscription.peer;
+            let layer = usize::from(subscription.layer());
             let Some(Layer { stream, .. }) = self.layers.get(layer) else {
                 subscription.pause();
                 continue;

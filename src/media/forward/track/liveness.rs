@@ -85,7 +85,8 @@ impl Track {
 
     fn update_live_of(&mut self, now: Instant, role: CodecRole) {
         let has_backlog = self.received_streams().any(|one| one.nack.has_backlog(now));
-        let (own, wanted) = (self.layers_of(role), self.reported_quality(role));
+        let own = self.layers_of(role);
+        let wanted = self.reported_quality(role);
         let layers = &mut self.layers[own];
         if !layers.iter().any(|layer| layer.is_flowing(now)) {
             return;
@@ -96,7 +97,8 @@ impl Track {
                 .filter(|layer| layer.is_flowing(now))
                 .skip(1)
             {
-                (upper.liveness.is_unsteady, upper.liveness.returned_at) = (true, Some(now));
+                upper.liveness.is_unsteady = true;
+                upper.liveness.returned_at = Some(now);
             }
         }
         let live = layers.iter().filter(|layer| layer.is_live);

@@ -30,7 +30,8 @@ impl Track {
             .inbound
             .as_ref()
             .map_or(u8::MAX, |inbound| inbound.requested);
-        let (layers, is_crowd) = (&mut self.layers, self.subscriptions.len() >= CROWD_MIN);
+        let layers = &mut self.layers;
+        let is_crowd = self.subscriptions.len() >= CROWD_MIN;
         for subscription in &mut self.subscriptions {
             let is_connecting =
                 has_key_frames && subscription.is_connecting() && subscription.may_use_cache();

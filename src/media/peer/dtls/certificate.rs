@@ -136,10 +136,8 @@ impl Certificate {
     /// not ECDSA P-256, or does not match the certificate.
     pub fn from_pem(pem: &str) -> Result<Self, CertificateError> {
         let block = |label: &str| {
-            let (begin, end) = (
-                format!("-----BEGIN {label}-----"),
-                format!("-----END {label}-----"),
-            );
+            let begin = format!("-----BEGIN {label}-----");
+            let end = format!("-----END {label}-----");
             let start = pem.find(&begin)? + begin.len();
             let len = pem.get(start..)?.find(&end)?;
             pem.get(start..start + len)
@@ -291,7 +289,8 @@ mod tests {
     #[test]
     fn mismatched_private_key_is_rejected() {
         let pem = || Certificate::generate().and_then(|c| c.to_pem());
-        let (one, two) = (pem().expect("generates"), pem().expect("generates"));
+        let one = pem().expect("generates");
+        let two = pem().expect("generates");
         let at = |pem: &str| {
             pem.find("-----BEGIN CERTIFICATE")
                 .expect("has a certificate")

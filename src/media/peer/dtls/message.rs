@@ -86,7 +86,8 @@ impl ClientHello {
             extensions.extend(kind.to_be_bytes());
             extensions.extend(vector(2, value));
         }
-        let (no_session_id, no_compression) = (&[0], &[0]);
+        let no_session_id = &[0];
+        let no_compression = &[0];
         [
             &DTLS_1_2.to_be_bytes(),
             random,
@@ -102,7 +103,8 @@ impl ClientHello {
 /// Encodes an unfragmented handshake message.
 pub(super) fn write(kind: u8, sequence: u16, body: &[u8]) -> Vec<u8> {
     let fragment = vector(3, body);
-    let (len, offset) = (&fragment[..3], &[0; 3]);
+    let len = &fragment[..3];
+    let offset = &[0; 3];
     [&[kind], len, &sequence.to_be_bytes(), offset, &fragment].concat()
 }
 

@@ -122,7 +122,8 @@ impl Passive {
             (message::SERVER_HELLO_DONE, Vec::new()),
         ];
         // The flight has about 750 bytes, so it needs no fragmentation.
-        let (mut transcript, mut datagram) = (first.to_vec(), Vec::new());
+        let mut transcript = first.to_vec();
+        let mut datagram = Vec::new();
         for (sequence, (kind, body)) in (0..).zip(flight) {
             let bytes = message::write(kind, sequence, &body);
             datagram.extend(record::write(
@@ -169,7 +170,8 @@ impl Passive {
                     &self.transcript[..previous_len],
                 )?;
                 let mut cipher = cipher_suite_for_id(CIPHER_SUITE.into()).or(Err(INTERNAL))?;
-                let (provider, secret) = (certificate.provider(), master_secret.as_ref());
+                let provider = certificate.provider();
+                let secret = master_secret.as_ref();
                 cipher
                     .init(
                         provider,

@@ -169,7 +169,9 @@ impl Reassembly {
                 .first_chunk::<HANDSHAKE_HEADER_LEN>()
                 .ok_or(Discard::Malformed)?;
             let number = |a, b, c| u32::from_be_bytes([0, a, b, c]) as usize;
-            let (total, start, len) = (number(n0, n1, n2), number(o0, o1, o2), number(l0, l1, l2));
+            let total = number(n0, n1, n2);
+            let start = number(o0, o1, o2);
+            let len = number(l0, l1, l2);
             let end = HANDSHAKE_HEADER_LEN + len;
             let fragment = payload
                 .get(HANDSHAKE_HEADER_LEN..end)
@@ -239,11 +241,13 @@ impl PartialMessage {
         let at = self
             .received
             .partition_point(|(_, known_end)| *known_end < start);
-        let (mut from, mut to) = (start, end);
+        let mut from = start;
+        let mut to = end;
         while let Some(&(known_start, known_end)) = self.received.get(at)
             && known_start <= to
         {
-            (from, to) = (from.min(known_start), to.max(known_end));
+            from = from.min(known_start);
+            to = to.max(known_end);
             self.received.remove(at);
         }
         if self.received.len() >= RANGES_MAX {

@@ -676,7 +676,8 @@ fn retransmitted_flight_has_new_record_numbers() {
 
 #[test]
 fn rsa_key_below_the_bound_is_refused_in_both_roles() {
-    let (now, provider) = (crate::test_epoch(), AwsLcRsProvider::new());
+    let now = crate::test_epoch();
+    let provider = AwsLcRsProvider::new();
     let rsa = rtc_dtls::crypto::Certificate::generate_self_signed_with_alg(
         vec!["client".to_owned()],
         &rcgen::PKCS_RSA_SHA256,

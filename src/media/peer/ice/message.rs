@@ -348,7 +348,8 @@ fn build(
     attributes: &[&dyn Setter],
 ) -> Result<Bytes, Discard> {
     let mut message = Message::new();
-    (message.typ, message.transaction_id) = (typ, transaction);
+    message.typ = typ;
+    message.transaction_id = transaction;
     message.write_header();
     for setter in attributes {
         setter.add_to(&mut message).or(Err(Discard::StunRefused))?;

@@ -462,7 +462,8 @@ fn agent_with_checks_nominates_for_a_controlled_client_and_refreshes_consent() {
         let (mut agent, local, mut rng) = agent(start);
         agent.enable_checks(CheckMode::Full, &mut rng);
         agent.set_remote(start, "them", "their password");
-        let (from, mut request) = (address(5000), Check::new(&local, !is_controlled));
+        let from = address(5000);
+        let mut request = Check::new(&local, !is_controlled);
         if is_controlled {
             request.extra.push((ATTR_ICE_CONTROLLED, vec![1; 8]));
         }

@@ -438,10 +438,8 @@ impl Negotiation {
 
     /// Clears the pending request for more media sections if the client has now offered enough.
     fn fulfil_request(&mut self) {
-        let (audio, video) = (
-            self.count_receiving_sections(Kind::Audio),
-            self.count_receiving_sections(Kind::Video),
-        );
+        let audio = self.count_receiving_sections(Kind::Audio);
+        let video = self.count_receiving_sections(Kind::Video);
         if self
             .requested
             .as_ref()

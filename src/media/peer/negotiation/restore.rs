@@ -153,7 +153,8 @@ impl Negotiation {
         answer: Parsed,
         rng: &mut impl Rng,
     ) -> Result<(), NegotiationError> {
-        let (offer, answer) = (offer.into_description()?, answer.into_description()?);
+        let offer = offer.into_description()?;
+        let answer = answer.into_description()?;
         self.check_sections(&offer)?;
         if answer.sections.len() > offer.sections.len() {
             return Err(NegotiationError::SectionCount {
@@ -247,7 +248,8 @@ impl Negotiation {
         if !fits || self.is_assigned(&track) {
             return;
         }
-        let (ssrc, rtx_ssrc) = (self.fresh_ssrc(rng), self.fresh_ssrc(rng));
+        let ssrc = self.fresh_ssrc(rng);
+        let rtx_ssrc = self.fresh_ssrc(rng);
         self.sections[index].slot = Slot::Bound(Assignment {
             track,
             stream: msid.stream,

@@ -109,7 +109,8 @@ impl FlowControl {
         if bytes == 0 && self.waiting.is_none() {
             return Some(packet);
         }
-        let (mut has_sack, mut has_more) = (false, false);
+        let mut has_sack = false;
+        let mut has_more = false;
         for chunk in wire::chunks(&packet) {
             has_sack |= chunk.kind == SACK;
             has_more |= chunk.kind != SACK;

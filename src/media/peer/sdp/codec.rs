@@ -432,7 +432,8 @@ fn h264(fmtp: &str) -> Option<Format> {
     if id.len() != 6 {
         return None;
     }
-    let (profile, constraints) = (bits >> 16, (bits >> 8) & 0xff);
+    let profile = bits >> 16;
+    let constraints = (bits >> 8) & 0xff;
     Some(Format::H264(match profile {
         // Baseline with `constraint_set1_flag` is Constrained Baseline.
         0x42 if constraints & 0x40 != 0 => Profile::ConstrainedBaseline,

@@ -172,7 +172,8 @@ impl Parser {
 
     fn read_media(&mut self, value: &str) -> Result<(), ParseError> {
         self.close_section()?;
-        (self.lines, self.candidates) = (0, 0);
+        self.lines = 0;
+        self.candidates = 0;
         if self.sections.len() >= SECTIONS_MAX {
             return Err(ParseError::TooManySections);
         }

@@ -148,7 +148,8 @@ pub fn write(outgoing: &Outgoing<'_>) -> String {
 
 fn write_session(text: &mut String, outgoing: &Outgoing<'_>) {
     line(text, format_args!("v=0"));
-    let (session, version) = (outgoing.session, outgoing.version);
+    let session = outgoing.session;
+    let version = outgoing.version;
     line(
         text,
         format_args!("o=- {session} {version} IN IP4 127.0.0.1"),

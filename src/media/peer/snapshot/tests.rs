@@ -26,7 +26,9 @@ const TRUE: &[u8] = &[0xf5];
 const NUMBER_300: &[u8] = &[0x19, 0x01, 0x2c];
 
 fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
-    let (random, secret, client) = (repeated(1, 32), repeated(1, 48), repeated(2, 32));
+    let random = repeated(1, 32);
+    let secret = repeated(1, 48);
+    let client = repeated(2, 32);
     let suite = [0x19, 0xc0, 0x2b];
     let dtls = record(&[
         &suite,
@@ -39,7 +41,8 @@ fn encoded_transport(association: Option<&[u8]>) -> Vec<u8> {
         FALSE,
     ]);
     let local_fingerprint = repeated(3, 32);
-    let (sent, received) = ([0x82, 7, 0x18, 128], [0x81, 0x82, 9, 0x1a, 0, 1, 0, 0]);
+    let sent = [0x82, 7, 0x18, 128];
+    let received = [0x81, 0x82, 9, 0x1a, 0, 1, 0, 0];
     let mut values: Vec<&[u8]> = vec![&dtls, &local_fingerprint, &sent, &[5], &received, &[0x80]];
     values.extend(association);
     record(&values)
@@ -100,7 +103,8 @@ fn transport_snapshot_encoding_is_stable() {
 #[test]
 fn sctp_association_encoding_is_stable() {
     let with_tag = |tag| {
-        let (counts, streams) = ([0x82, 3, 4], [0x81, 0x82, 9, 10]);
+        let counts = [0x82, 3, 4];
+        let streams = [0x81, 0x82, 9, 10];
         let state = record(&[
             &[tag],
             &[2],

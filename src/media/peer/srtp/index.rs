@@ -90,7 +90,8 @@ impl Window {
         let Some(highest) = self.highest() else {
             return;
         };
-        let (from, to) = (highest / 64, index / 64);
+        let from = highest / 64;
+        let to = index / 64;
         if to <= from {
             return;
         }
@@ -270,7 +271,8 @@ mod tests {
     fn anti_replay_window_rejects_only_duplicates_and_packets_older_than_the_window() {
         use rand::{Rng, SeedableRng};
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(7);
-        let (mut window, mut seen) = (Window::default(), std::collections::HashSet::new());
+        let mut window = Window::default();
+        let mut seen = std::collections::HashSet::new();
         let mut highest = 0_u64;
         for _ in 0..200_000 {
             let index =

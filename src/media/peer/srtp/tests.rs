@@ -67,7 +67,8 @@ fn packets_decrypt_despite_sequence_rollover_loss_and_reordering() {
     for profile in PROFILES {
         let (mut sender, mut receiver) = pair(profile);
         let mut held = None;
-        let (mut received, mut sequence) = (0, 65_000_u16);
+        let mut received = 0;
+        let mut sequence = 65_000_u16;
         for count in 0..200_000_u32 {
             let packet = rtp(42, sequence, &count.to_be_bytes());
             let mut sealed = seal(&mut sender, &packet);

@@ -73,7 +73,8 @@ mod tests {
 
     /// Returns the seconds at which the monitor reports a stall.
     fn stalls(checks: &[u64], connected: u64) -> Vec<u64> {
-        let (start, mut monitor) = (crate::test_epoch(), PathMonitor::default());
+        let start = crate::test_epoch();
+        let mut monitor = PathMonitor::default();
         let is_reported = |second: &u64| {
             let now = start + Duration::from_secs(*second);
             if checks.contains(second) {

@@ -419,7 +419,8 @@ proptest! {
 
     #[test]
     fn random_commands_keep_replicas_identical_and_preserve_invariants(entries in entries()) {
-        let (mut one, mut other) = (start(), start());
+        let mut one = start();
+        let mut other = start();
         for entry in &entries {
             let before = one.clone();
             let known = one.requests.cached(entry.request).is_some();

@@ -124,7 +124,8 @@ fn command_with_a_new_field_is_refused_until_all_nodes_are_upgraded() {
 
 #[test]
 fn adding_an_optional_field_keeps_a_records_encoding_and_hash_until_it_is_set() {
-    let (old, mut new) = (OldClient::default(), Client::default());
+    let old = OldClient::default();
+    let mut new = Client::default();
     assert_eq!(encode(&new), encode(&old));
     assert_eq!(digest(&new), digest(&old));
     assert_eq!(decode(&encode(&old), NEW), Ok(new.clone()));
@@ -145,7 +146,8 @@ fn command_with_a_new_field_is_refused_until_other_regions_are_upgraded() {
     cluster.propose(add.into()).expect("has no new field");
     for reads in [VERSION, NEW] {
         let mut record = node(9, 1);
-        (record.region, record.formats.log) = (far.clone(), reads);
+        record.region = far.clone();
+        record.formats.log = reads;
         let import = Import {
             region: far.clone(),
             bootstrap: cluster.state().regions.records[&far].bootstrap.clone(),

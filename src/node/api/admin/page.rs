@@ -109,7 +109,8 @@ pub fn check_page(bytes: &[u8]) {
         .filter(|key| first.is_after(&[&key[0], &key[1]]))
         .map(|key| parts(&key))
         .collect();
-    let (mut listed, mut pager) = (Vec::new(), first);
+    let mut listed = Vec::new();
+    let mut pager = first;
     loop {
         let rest = keys().filter(|key| pager.is_after(&[&key[0], &key[1]]));
         let rest = rest.map(|key| {

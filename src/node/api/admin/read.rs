@@ -34,7 +34,8 @@ impl AdminService {
                 tokio::time::timeout(QUORUM_WAIT, group.read()).await,
                 Ok(Ok(_))
             );
-        let (status, state) = (group.status(), group.state());
+        let status = group.status();
+        let state = group.state();
         let absent = status.members.iter().filter_map(|member| {
             let id = member.node;
             match state.nodes.get(&id).map(|node| node.state) {
@@ -195,7 +196,8 @@ impl AdminService {
     }
 
     pub(super) fn audience(&self, only: &str) -> proto::ListAudienceResponse {
-        let (state, hub) = (self.context.group.state(), &self.context.hub);
+        let state = self.context.group.state();
+        let hub = &self.context.hub;
         let names = hub.with_rooms(|rooms, _| rooms.viewer_counts()).into_keys();
         let names = names.filter(|name| only.is_empty() || name.as_str() == only);
         let mut nodes = Vec::new();

@@ -17,7 +17,8 @@ impl AdminService {
         let changed = self.context.group.state().regions.changed;
         let answers = self.remote().synchronize_all(Revision(0)).await;
         let applied = self.applied(request.consistency).await?;
-        let (state, group) = (&applied.state, self.context.group.status());
+        let state = &applied.state;
+        let group = self.context.group.status();
         let own = state.nodes.get(&self.context.node).map(|node| &node.region);
         let names = own
             .into_iter()

@@ -35,7 +35,8 @@ struct TlsIdentity {
 
 impl TlsIdentity {
     fn read(files: &TlsFiles) -> anyhow::Result<Self> {
-        let (chain_path, key_path) = (files.cert_file.display(), files.key_file.display());
+        let chain_path = files.cert_file.display();
+        let key_path = files.key_file.display();
         let chain: Vec<_> = CertificateDer::pem_file_iter(&files.cert_file)
             .and_then(Iterator::collect)
             .with_context(|| format!("cannot read certificates from {chain_path}"))?;

@@ -60,7 +60,8 @@ pub async fn serve(
         moved: HashMap::new(),
         unallocated_messages: HashMap::new(),
     };
-    let (mut buffer, mut second) = ([0; FRAME_LEN_MAX], aligned_interval(Duration::from_secs(1)));
+    let mut buffer = [0; FRAME_LEN_MAX];
+    let mut second = aligned_interval(Duration::from_secs(1));
     loop {
         tokio::select! {
             received = receiver.recv_from(&mut buffer) => {
@@ -153,7 +154,9 @@ mod tests {
 
     #[test]
     fn turn_indications_and_channel_data_are_not_stun_requests() {
-        let (allocate, send_indication, channel_data) = ([0, 3], [0, 0x16], [0x40, 0]);
+        let allocate = [0, 3];
+        let send_indication = [0, 0x16];
+        let channel_data = [0x40, 0];
         assert!(is_request(&allocate));
         assert!(!is_request(&send_indication) && !is_request(&channel_data) && !is_request(&[0]));
     }

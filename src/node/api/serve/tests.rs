@@ -45,7 +45,8 @@ impl Server {
             proxies: Vec::new(),
         });
         let memory = Budget::new(limits.max_request_memory);
-        let (of_port, counters) = (limiter.clone(), metrics.for_ports());
+        let of_port = limiter.clone();
+        let counters = metrics.for_ports();
         let port = Port::http(
             listener,
             "http",
@@ -195,7 +196,8 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
 
     let mut slow = server.connect().await;
     slow.write_all(request).await.expect("is sent");
-    let (mut part, mut read) = (vec![0; 4 << 20], 0);
+    let mut part = vec![0; 4 << 20];
+    let mut read = 0;
     loop {
         let count = slow.read(&mut part).await.expect("stays open");
         if count == 0 {
@@ -289,7 +291,8 @@ async fn http_connection_is_reusable_after_a_request_is_refused_before_its_body_
     let mut stream = server.connect().await;
     let head = b"POST /refused HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n";
     stream.write_all(head).await.expect("is sent");
-    let (mut answer, mut part) = (Vec::new(), [0; 1024]);
+    let mut answer = Vec::new();
+    let mut part = [0; 1024];
     while !answer.ends_with(b"refused") {
         let count = stream.read(&mut part).await.expect("an answer");
         assert!(count > 0, "the connection is open");

@@ -77,7 +77,9 @@ impl HttpClient {
     ) -> Result<response::Parts, PostError> {
         let mut url = Url::parse(url).map_err(|error| PostError::NotSent(error.into()))?;
         let domain = |url: &Url| format!(".{}", url.host_str().unwrap_or_default());
-        let (first_domain, mut token, mut client) = (domain(&url), Some(token), &self.direct);
+        let first_domain = domain(&url);
+        let mut token = Some(token);
+        let mut client = &self.direct;
         for hop in 0..REQUESTS_MAX {
             let sent = self.send(client, &url, token, body.clone()).await;
             let response = sent.map_err(|error| {

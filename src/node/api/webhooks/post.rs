@@ -140,7 +140,8 @@ impl Poster {
         }
         // Log only the host: a URL's path and query often contain secrets.
         let url = receiver.url.parse::<Uri>().unwrap_or_default();
-        let (host, room) = (url.host(), &event.room);
+        let host = url.host();
+        let room = &event.room;
         let (event, id) = webhook::name_and_id(event).unwrap_or_default();
         if outcome == Outcome::Refused {
             posts.with_label_values(&["refused"]).inc();

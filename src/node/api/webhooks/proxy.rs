@@ -50,7 +50,8 @@ impl Proxies {
             "https" => (self.https.as_ref()?, 443),
             _ => return None,
         };
-        let (host, port) = (uri.host()?, uri.port_u16().unwrap_or(default_port));
+        let host = uri.host()?;
+        let port = uri.port_u16().unwrap_or(default_port);
         let ip = Webhooks::literal_address(uri);
         let is_match = |entry: &str| {
             if let Some(network) = Network::parse(entry) {

@@ -24,12 +24,14 @@ const STANDBY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delivers the viewers' events until the task is dropped.
 pub async fn deliver(hub: Hub, poster: Arc<Poster>, metrics: Arc<Metrics>) {
     let mut deliveries: BTreeMap<Receiver, Delivery> = BTreeMap::new();
-    let (mut posts, mut copying) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut posts = FuturesUnordered::new();
+    let mut copying = FuturesUnordered::new();
     loop {
         for (receiver, delivery) in &mut deliveries {
             while let Some((number, event)) = delivery.poll(Instant::now()) {
-                let (poster, receiver, is_failing) =
-                    (&poster, receiver.clone(), delivery.is_failing());
+                let poster = &poster;
+                let receiver = receiver.clone();
+                let is_failing = delivery.is_failing();
                 posts.push(async move {
                     let (outcome, why) = poster.post(&receiver, &event, is_failing).await;
                     (receiver, number, event, outcome, why)

@@ -459,7 +459,8 @@ impl Rooms {
         if let Some(audience) = audience
             && let Some(known) = audience.with_hash(arrival.identity)
         {
-            let (sid, own) = (known.record.sid.clone(), known.arrival);
+            let sid = known.record.sid.clone();
+            let own = known.arrival;
             if own > *arrival {
                 audience.reports.repeat(own);
             } else if own.session == arrival.session {

@@ -119,7 +119,8 @@ impl Rooms {
         let Some(sender) = local.and_then(|local| local.remote_senders.get_mut(sid)) else {
             return;
         };
-        let (home, due_update) = (sender.home, sender.due_update(now));
+        let home = sender.home;
+        let due_update = sender.due_update(now);
         let is_paused = sender.paused.is_some();
         if let Some(wait) = due_update {
             let update = proto::Backpressure {

@@ -27,7 +27,8 @@ pub(super) fn homes_of_recipients(
 ) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     if let Some(room) = state.rooms.get(name) {
-        let (is_for, all) = (message.recipients(Some(room)), &room.participants);
+        let is_for = message.recipients(Some(room));
+        let all = &room.participants;
         let gets = |one: &&Arc<Participant>| is_for(&one.identity) && reaches(reach, one);
         if message.destinations.is_empty() && reach != Reach::Stage {
             let homes = room.homes.keys().filter(|home| **home != here);
@@ -66,10 +67,8 @@ pub(super) fn deliver(
     sent_at: Revision,
     share: Option<&Share>,
 ) -> DropCounts {
-    let (mut missed, is_for) = (
-        DropCounts::default(),
-        message.recipients(room.map(Arc::as_ref)),
-    );
+    let mut missed = DropCounts::default();
+    let is_for = message.recipients(room.map(Arc::as_ref));
     // A session needs the sender's record, but may not have seen its join yet.
     let refresh = room.filter(|room| {
         let sender = room.participants.with_sid(&message.from);

@@ -217,7 +217,8 @@ impl Rooms {
         former: NodeId,
         has: Option<&SequenceRanges<'_>>,
     ) {
-        let (state, revision) = (self.state.clone(), self.revision);
+        let state = self.state.clone();
+        let revision = self.revision;
         let room = state.rooms.get(name);
         let Some(local) = self.rooms.get_mut(name) else {
             return;

@@ -38,7 +38,8 @@ impl Rooms {
         boot: BootId,
         end: proto::ReplayEnd,
     ) {
-        let (room, sid) = (RoomName(end.room), ParticipantSid(end.sid));
+        let room = RoomName(end.room);
+        let sid = ParticipantSid(end.sid);
         let local = self.rooms.get_mut(&room);
         if let Some(session) = local.and_then(|local| local.sessions.get_mut(&sid)) {
             session.update_replay_requests(|open| {

@@ -28,7 +28,8 @@ impl Pair {
             rooms.take_outgoing();
             receiver
         };
-        let (anna, ben) = (register(&mut one, "anna"), register(&mut two, "ben"));
+        let anna = register(&mut one, "anna");
+        let ben = register(&mut two, "ben");
         Self {
             now,
             one,

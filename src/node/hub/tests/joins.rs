@@ -8,7 +8,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Sends messages 1 to 3 from anna, one per second. Returns her node's state and the time one
 /// second after the last message.
 fn after_three_messages(world: &World) -> (Rooms, Instant) {
-    let (mut rooms, mut now) = (world.rooms_at(NodeId(1)), Instant::now());
+    let mut rooms = world.rooms_at(NodeId(1));
+    let mut now = Instant::now();
     for sequence in 1..=3 {
         send_data(&mut rooms, now, message("anna", sequence, &[]));
         now += SECOND;
@@ -55,7 +56,8 @@ async fn data_messages_sent_before_a_participant_joined_are_not_replayed_to_its_
     let mut world = World::new();
     let _anna = world.join("anna");
     world.apply(fixture::join("r", "ben", 2));
-    let (mut rooms, now) = (world.rooms_at(NodeId(1)), Instant::now());
+    let mut rooms = world.rooms_at(NodeId(1));
+    let now = Instant::now();
     let state = Arc::new(world.state.clone());
     for (sequence, at) in [(1, UnixMillis(WALL.0 - 1)), (2, WALL)] {
         let change = Change {

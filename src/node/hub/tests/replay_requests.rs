@@ -22,7 +22,9 @@ fn received(receiver: &mut InboxReceiver) -> Vec<Received> {
 /// Registers a session that takes ben over on this node.
 fn adopt_ben(rooms: &mut Rooms) -> InboxReceiver {
     let (inbox, receiver) = Inbox::new();
-    let (room, sid, identity) = ("r".into(), "PA_ben".into(), "ben".into());
+    let room = "r".into();
+    let sid = "PA_ben".into();
+    let identity = "ben".into();
     assert!(rooms.register_adopting(Instant::now(), &room, &sid, &identity, &inbox));
     receiver
 }

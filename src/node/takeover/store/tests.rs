@@ -39,7 +39,8 @@ fn participant(world: &World) -> &Participant {
 
 #[test]
 fn partial_checkpoint_is_merged_into_the_stored_one_unless_it_has_an_older_epoch() {
-    let (now, store) = (Instant::now(), Store::new(NodeId(1)));
+    let now = Instant::now();
+    let store = Store::new(NodeId(1));
     let parts = || store.checkpoint(&sid()).map(|stored| stored.parts);
     store.put(now, checkpoint(2, "keys", ""));
     store.put(now, checkpoint(2, "", "settings"));
@@ -82,7 +83,8 @@ fn takeover_uses_the_newest_checkpoint_when_the_standby_has_changed() {
 
 #[test]
 fn checkpoint_of_a_departed_participant_is_deleted_after_10_seconds() {
-    let (now, store) = (Instant::now(), Store::new(NodeId(1)));
+    let now = Instant::now();
+    let store = Store::new(NodeId(1));
     store.put(now, checkpoint(1, "keys", ""));
     store.put_claim(now, &sid(), NodeId(2), Epoch(2));
     for (seconds, left) in [(0, 1), (9, 1), (10, 0)] {
@@ -94,7 +96,8 @@ fn checkpoint_of_a_departed_participant_is_deleted_after_10_seconds() {
 
 #[test]
 fn checkpoint_expires_after_10_seconds_on_nodes_other_than_the_home_and_standby() {
-    let (now, world) = (Instant::now(), world());
+    let now = Instant::now();
+    let world = world();
     let standby = world.state.standbys(participant(&world)).next();
     for id in [1, 2, 3].map(NodeId) {
         let store = Store::new(id);
@@ -112,7 +115,9 @@ fn checkpoint_expires_after_10_seconds_on_nodes_other_than_the_home_and_standby(
 
 #[test]
 fn peer_connection_state_is_handed_over_once_and_only_to_the_node_that_claimed_it_last() {
-    let (now, store, sid) = (Instant::now(), Store::new(NodeId(1)), sid());
+    let now = Instant::now();
+    let store = Store::new(NodeId(1));
+    let sid = sid();
     let offer = || proto::ProxyOffer {
         epoch: 17,
         publisher: "sealed".into(),

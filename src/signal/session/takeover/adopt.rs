@@ -54,7 +54,8 @@ pub struct Adopting {
 impl Adopting {
     /// Returns the shared state of a session whose peer connections do not exist yet.
     pub(in crate::session) fn core(&self, now: Instant) -> Core {
-        let (participant, claims) = (&self.participant, &self.resuming.claims);
+        let participant = &self.participant;
+        let claims = &self.resuming.claims;
         let room = claims.video.as_ref().map(|video| video.room.clone());
         let mut core = Core::new(
             Arc::clone(&self.config),
@@ -432,7 +433,8 @@ impl Live {
         let first = acknowledged.min(claimed.last_sequence).min(1);
         self.channels
             .restore(own(claimed.last_sequence).max(first), acknowledged);
-        (self.buffered, self.buffered_bytes) = (data, bytes);
+        self.buffered = data;
+        self.buffered_bytes = bytes;
     }
 
     /// Buffers a data message after a takeover, until the client has reported which messages it

@@ -254,7 +254,8 @@ fn sync_and_open(world: &mut World, client_id: usize, from: &ParticipantSid, las
         ..sync_state(&[])
     };
     world.send_request(client_id, ClientMessage::SyncState(state));
-    let (target, channel) = (Target::Publisher, Channel::Reliable);
+    let target = Target::Publisher;
+    let channel = Channel::Reliable;
     world.media(client_id, media::Event::ChannelOpen { target, channel });
 }
 
@@ -662,7 +663,8 @@ fn state_machine_rejects_commands_from_a_participants_previous_home() {
     let alice = world.join_default("alice");
     let track = world.publish(alice, camera());
     let session = &world.clients[alice].session;
-    let (room, identity) = (session.room().clone(), session.identity().clone());
+    let room = session.room().clone();
+    let identity = session.identity().clone();
     let unpublish = Command::UnpublishTrack {
         room: room.clone(),
         identity: identity.clone(),
@@ -676,7 +678,8 @@ fn state_machine_rejects_commands_from_a_participants_previous_home() {
         revoke_before: None,
         epoch: None,
     };
-    let (here, origin) = (world.state.clone(), session.origin());
+    let here = world.state.clone();
+    let origin = session.origin();
     let comes_late = |command, state: &State| state.check_origin(&origin, command).is_err();
     assert!(!comes_late(&unpublish, &here));
     let present = &here.rooms[&room].participants[&identity];

@@ -51,7 +51,8 @@ fn enabled() -> World {
 #[test]
 fn stored_blob_is_readable_by_other_participants() {
     let mut world = enabled();
-    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     world.clients[alice].take();
     world.clients[bob].take();
     world.send_request(alice, store(7, Some(key("a")), b"contents"));
@@ -110,7 +111,8 @@ fn store_data_blob_request_is_refused_when_data_blobs_are_disabled() {
 #[test]
 fn reading_a_blob_writes_nothing_to_the_raft_log() {
     let mut world = enabled();
-    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     world.send_request(alice, store(1, Some(key("a")), b"x"));
     world.clients[bob].take();
     world.commits_paused = true;

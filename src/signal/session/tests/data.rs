@@ -251,7 +251,8 @@ fn data_messages_are_queued_up_to_a_limit_until_the_data_channel_opens() {
         );
     }
     assert!(received(&mut world, bob).is_empty());
-    let (target, channel) = (Target::Publisher, Channel::Reliable);
+    let target = Target::Publisher;
+    let channel = Channel::Reliable;
     world.media(bob, media::Event::ChannelOpen { target, channel });
     assert_eq!(payloads(&mut world, bob), ["1", "2", "3"]);
 
@@ -309,7 +310,8 @@ fn data_received_during_a_join_is_delivered_once_the_join_completes() {
         .handle(now, Input::Data(std::sync::Arc::clone(&message)));
     world.run();
     world.input(dave, Input::Data(message));
-    let (target, channel) = (Target::Publisher, Channel::Reliable);
+    let target = Target::Publisher;
+    let channel = Channel::Reliable;
     world.media(dave, media::Event::ChannelOpen { target, channel });
     assert_eq!(payloads(&mut world, dave), ["before"]);
 }

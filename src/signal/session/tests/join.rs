@@ -189,7 +189,8 @@ fn initial_ice_candidates_are_trickled_to_rust_based_sdks() {
     const CANDIDATE: &str = "candidate:1 1 udp 1 192.0.2.1 7882 typ host";
     let whole = format!("{HEAD}a={CANDIDATE}\r\na=end-of-candidates\r\n");
     let replies = |sdk: Sdk| {
-        let (mut world, mut parameters) = (World::new(), parameters(true));
+        let mut world = World::new();
+        let mut parameters = parameters(true);
         parameters.client.sdk = sdk as i32;
         let client_id = world.join(claims("alice"), parameters);
         world.clients[client_id].take();

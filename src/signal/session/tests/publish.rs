@@ -416,7 +416,8 @@ fn audio_and_video_track_updates_reach_other_clients() {
 fn rapid_participant_updates_are_coalesced() {
     use prost::Message as _;
     let mut world = World::new();
-    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let tracks: Vec<TrackSid> = (0..20)
         .map(|number| {
             let request = proto::AddTrackRequest {
@@ -458,7 +459,8 @@ fn rapid_participant_updates_are_coalesced() {
 #[test]
 fn participant_update_rate_limit_delays_new_tracks_but_not_departures() {
     let mut world = World::new();
-    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     world.publish(alice, microphone());
     let metadata = |number: u32| {
         ClientMessage::UpdateMetadata(proto::UpdateParticipantMetadata {

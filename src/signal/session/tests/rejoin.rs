@@ -61,7 +61,8 @@ fn client_replaced_by_a_rejoin_with_the_same_token_cannot_resume() {
         );
         assert_eq!(may_adopt(&token, &reconnect, "room", alice(&world)), may);
     }
-    let (token, mut copy) = (refreshed_token(&world, second), alice(&world).clone());
+    let token = refreshed_token(&world, second);
+    let mut copy = alice(&world).clone();
     copy.presence.imported_from = Some("far".into());
     assert!(may_adopt(&token, &reconnect, "room", &copy));
     copy.presence.rejoins = 0;

@@ -310,7 +310,8 @@ fn resume_resends_a_lost_track_published_response() {
 #[test]
 fn media_engine_restart_makes_the_client_resume_without_leaving_the_room() {
     let mut world = World::new();
-    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let before = world.room().participants[&Identity::from("alice")].clone();
     world.clients[bob].take();
     world.media(alice, media::Event::Restarted);

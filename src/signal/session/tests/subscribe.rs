@@ -332,7 +332,8 @@ fn active_stream_state_is_repeated_until_an_adaptive_subscriber_sends_settings()
 #[test]
 fn pause_is_reported_and_its_end_is_repeated_after_a_resume() {
     let mut world = World::new();
-    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let track = world.publish(alice, camera());
     let states = |world: &mut World| {
         let states = world.clients[bob]
@@ -368,12 +369,11 @@ fn clients_pause_option_overrides_the_configuration() {
             allow_pause,
             ..crate::session::testing::config()
         };
-        let (mut world, mut parameters) = (World::with(config), parameters(true));
+        let mut world = World::with(config);
+        let mut parameters = parameters(true);
         parameters.allow_pause = option;
-        let (alice, bob) = (
-            world.join_default("alice"),
-            world.join(claims("bob"), parameters),
-        );
+        let alice = world.join_default("alice");
+        let bob = world.join(claims("bob"), parameters);
         world.publish(alice, camera());
         assert_eq!(
             settings(&mut world, bob).map(|sent| sent.never_pauses),
@@ -387,7 +387,8 @@ fn connection_quality_is_sent_on_change_and_never_lost_without_a_lease() {
     use media::ConnectionQuality as Points;
     use proto::ConnectionQuality::{Excellent, Lost, Poor};
     let mut world = World::new();
-    let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
     let tracks = [camera(), microphone()].map(|request| world.publish(alice, request));
     let levels = |world: &mut World| {
         let levels = world.clients[bob]
@@ -510,7 +511,8 @@ fn speaker_is_reported_inactive_before_it_disappears_from_the_client() {
         "leave during a resume",
     ] {
         let mut world = World::new();
-        let (alice, bob) = (world.join_default("alice"), world.join_default("bob"));
+        let alice = world.join_default("alice");
+        let bob = world.join_default("bob");
         let track = world.publish(alice, microphone());
         world.input(bob, Input::Speakers(&[(track.clone(), 0.5)]));
         world.clients[bob].take();

@@ -31,7 +31,8 @@ fn subscribers_get_red_only_if_negotiated() {
         let subscriber = world.subscriber(peer);
         subscriber.assert_decodable();
         assert_eq!(subscriber.gaps(), 0);
-        let (packets, repeated) = (subscriber.packets(), subscriber.repeated);
+        let packets = subscriber.packets();
+        let repeated = subscriber.repeated;
         assert!(packets > 90, "{peer}: {packets}");
         if peer % 2 == 0 {
             // Expect a redundant block in at most half the packets. Both packets of a test frame

@@ -29,7 +29,8 @@ impl Call {
 
     /// The viewer joins the second of several nodes, or the only one.
     fn with(link: Link, videos: u64, nodes: usize, settings: Settings) -> Self {
-        let (mut world, mut sections) = (World::new(nodes, 1), vec![]);
+        let mut world = World::new(nodes, 1);
+        let mut sections = vec![];
         for number in 0..=videos {
             let sid = format!("TR_{number}");
             let mut publisher = match number {
@@ -56,7 +57,8 @@ impl Call {
     }
 
     fn connect(&mut self) {
-        let (now, (node, viewer)) = (self.world.now, &self.world.viewers[&VIEWER]);
+        let now = self.world.now;
+        let (node, viewer) = &self.world.viewers[&VIEWER];
         let router = &mut self.world.nodes[*node].router;
         for section in &viewer.sections {
             router.subscribe(now, VIEWER, &section.track, self.settings);
@@ -77,7 +79,8 @@ impl Call {
             .entry(VIEWER)
             .and_modify(|(_, viewer)| viewer.link = link);
         self.world.run_ms(seconds * 1_000);
-        let (viewer, to) = (self.viewer(), self.world.now);
+        let viewer = self.viewer();
+        let to = self.world.now;
         let videos = viewer
             .sections
             .iter()
@@ -255,17 +258,15 @@ fn three_tracks_share_a_narrow_link_from_the_start() {
 
 #[test]
 fn random_loss_and_jitter_keep_the_top_layer() {
-    let (lossy, jittery) = (
-        Link {
-            loss: 0.05,
-            delay_ms: 50,
-            ..Link::of(50_000)
-        },
-        Link {
-            jitter_ms: 60,
-            ..Link::of(3_000)
-        },
-    );
+    let lossy = Link {
+        loss: 0.05,
+        delay_ms: 50,
+        ..Link::of(50_000)
+    };
+    let jittery = Link {
+        jitter_ms: 60,
+        ..Link::of(3_000)
+    };
     for link in [lossy, jittery] {
         Call::new(link, 1)
             .run(link, 15)
@@ -315,13 +316,11 @@ fn failed_upgrades_behind_a_policer_become_rare() {
 
 #[test]
 fn requested_frame_rate_drops_temporal_layers_despite_uplink_loss() {
-    let (link, settings) = (
-        Link::of(50_000),
-        Settings {
-            fps_max: 15,
-            ..Settings::default()
-        },
-    );
+    let link = Link::of(50_000);
+    let settings = Settings {
+        fps_max: 15,
+        ..Settings::default()
+    };
     let mut call = Call::with(link, 1, 1, settings);
     call.run(link, 2);
     let seen = call.run(link, 2);
@@ -347,8 +346,10 @@ fn viewer_behind_a_relay_keeps_its_layer_through_a_takeover() {
         let link = Link::of(kbit);
         let mut call = Call::with(link, 1, 3, Settings::default());
         call.run(link, 6).shows(4..6, layer);
-        let (now, previous) = (call.world.now, &mut call.world.nodes[1].router);
-        let (streams, bandwidth) = (previous.sent(now, VIEWER), previous.bandwidth(now, VIEWER));
+        let now = call.world.now;
+        let previous = &mut call.world.nodes[1].router;
+        let streams = previous.sent(now, VIEWER);
+        let bandwidth = previous.bandwidth(now, VIEWER);
         previous.remove_peer(now, VIEWER);
         call.world.nodes[2].router.restore(now, VIEWER, streams);
         call.world.nodes[2]

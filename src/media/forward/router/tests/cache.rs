@@ -32,7 +32,8 @@ fn plis(world: &mut World) -> usize {
 fn late_subscriber_starts_without_a_pli_and_catches_up() {
     for nodes in [1, 2] {
         let mut world = stream(nodes, 900);
-        let (before, subscribed_at) = (plis(&mut world), world.now);
+        let before = plis(&mut world);
+        let subscribed_at = world.now;
         subscribe(&mut world, 3);
         world.run_ms(1_000);
         assert_eq!(plis(&mut world), before);
@@ -82,8 +83,10 @@ fn steady_arrivals_cause_few_plis() {
 
 /// An encoder on node 0 that ignores PLIs and sends a key frame every 8.25 s, `running_ms` later.
 fn encoder(nodes: usize, is_known: bool, running_ms: u64) -> World {
-    let (mut world, mut publisher) = (World::new(nodes, 64), Publisher::single(1, "TR_v"));
-    (publisher.key_frame_interval, publisher.is_realistic) = (Some(250), true);
+    let mut world = World::new(nodes, 64);
+    let mut publisher = Publisher::single(1, "TR_v");
+    publisher.key_frame_interval = Some(250);
+    publisher.is_realistic = true;
     publisher.section.feedback.may_ignore_pli = is_known;
     world.publish(0, publisher);
     world.run_ms(running_ms);

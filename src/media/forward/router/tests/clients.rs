@@ -306,7 +306,8 @@ impl Publisher {
                 (!before.is_empty()).then_some((timestamp.wrapping_sub(*at), &before[..]));
             wrapped.resize(red::len(redundant, payload), 0);
             red::write(&mut wrapped, 111, redundant, payload);
-            (*before, *at) = (payload.to_vec(), timestamp);
+            *before = payload.to_vec();
+            *at = timestamp;
         }
         let payload = if self.before.is_some() {
             &wrapped
@@ -652,7 +653,8 @@ impl Subscriber {
 
     pub(super) fn step(&mut self, now: Instant) -> Vec<Vec<u8>> {
         let mut out = vec![];
-        let (sender, media) = (99, self.section.ssrc);
+        let sender = 99;
+        let media = self.section.ssrc;
         let mut rtcp = |build: &dyn Fn(&mut Writer<'_>)| {
             let mut buffer = [0; 1_200];
             let mut writer = Writer::new(&mut buffer);

@@ -100,14 +100,16 @@ fn unpublishing_a_track_stops_its_fan_out() {
 fn router_expects_more_packets_of_a_video_frame_until_one_has_the_rtp_marker_bit() {
     let mut world = world(None);
     world.run_ms(500);
-    let (now, node) = (world.now, &mut world.nodes[0]);
+    let now = world.now;
+    let node = &mut world.nodes[0];
     assert!(!node.router.awaits_end_of_frame(), "nothing waits");
     let mut layers = node.router.tracks[0].layers.iter();
     let stream = &layers
         .find(|layer| layer.is_live)
         .expect("a live layer")
         .stream;
-    let (ssrc, highest) = (stream.ssrc, stream.highest().expect("it is published"));
+    let ssrc = stream.ssrc;
+    let highest = stream.highest().expect("it is published");
     for (step, marker) in [(1, false), (2, false), (3, true), (4, false)] {
         let mut packet = [0; 100];
         let fields = Fields {

@@ -18,7 +18,8 @@ const LOSSY: Network = Network {
 fn set_quality(world: &mut World, peer: u64, quality: Quality) {
     let (node, subscriber) = world.subscribers.get_mut(&PeerId(peer)).expect("known");
     subscriber.settings.quality = quality;
-    let (settings, track) = (subscriber.settings, subscriber.section.track.clone());
+    let settings = subscriber.settings;
+    let track = subscriber.section.track.clone();
     let node = *node;
     world.nodes[node]
         .router
@@ -200,7 +201,8 @@ fn sender_report_ntp_and_rtp_timestamps_stay_in_sync_across_a_layer_switch() {
     let subscriber = world.subscriber(2);
     let reports = &subscriber.sender_reports;
     assert!((5..=7).contains(&reports.len()), "{}", reports.len());
-    let (first, last) = (reports[0], reports[reports.len() - 1]);
+    let first = reports[0];
+    let last = reports[reports.len() - 1];
     let by_ntp = ((last.1.ntp - first.1.ntp) as f64 / 4_294_967_296.0) * 1_000.0;
     let by_rtp = f64::from(last.1.rtp.wrapping_sub(first.1.rtp)) / 90.0;
     assert!((by_ntp - by_rtp).abs() < 5.0, "{by_ntp} {by_rtp}");

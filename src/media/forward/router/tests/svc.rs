@@ -147,7 +147,8 @@ impl Call {
         let mut packets = vec![];
         for (spatial, part) in (0..count).flat_map(|s| (0..PACKETS_PER_FRAME).map(move |p| (s, p)))
         {
-            let (is_start, is_end) = (part == 0, part + 1 == PACKETS_PER_FRAME);
+            let is_start = part == 0;
+            let is_end = part + 1 == PACKETS_PER_FRAME;
             let has_structure = is_key && spatial == 0 && is_start;
             let flags = [
                 !is_key,
@@ -507,10 +508,12 @@ fn backup_codec_is_requested_across_a_relay_and_only_while_it_is_needed() {
     assert_eq!(requested(&mut call), [Quality::Medium]);
 
     let mut backup = Publisher::single(9, TRACK);
-    (backup.section.mid, backup.section.is_backup) = ("2".to_owned(), true);
+    backup.section.mid = "2".to_owned();
+    backup.section.is_backup = true;
     let sections = vec![call.section.clone(), backup.section.clone()];
     call.nodes[0].set_receive(call.now, PUBLISHER, sections);
-    let (start, mut now) = (call.now, call.now);
+    let start = call.now;
+    let mut now = call.now;
     let mut plis = call.sent.plis;
     for _ in 0..60 {
         now += Duration::from_millis(33);

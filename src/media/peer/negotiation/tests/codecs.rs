@@ -283,7 +283,8 @@ fn answer_applies_stereo_dtx_and_red_settings_from_add_track_request() {
 #[test]
 fn subscribers_are_offered_stereo_and_red() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
-    let (music, speech) = (TrackSid::from("TR_MUSIC"), TrackSid::from("TR_SPEECH"));
+    let music = TrackSid::from("TR_MUSIC");
+    let speech = TrackSid::from("TR_SPEECH");
     for (sid, format) in [(&music, Format::Opus), (&speech, Format::Red)] {
         let stream = format!("PA_x|{sid}");
         fixture
@@ -530,7 +531,8 @@ fn subscriber_without_the_primary_codec_gets_the_backup_codec() {
     for role in [PeerRole::Single, PeerRole::Subscriber] {
         for (lacking, expected) in [("VP9/", "video/vp8"), ("AV1/", "video/vp9")] {
             let mut fixture = Fixture::new(role);
-            let (now, sid) = (fixture.now, "TR_V1".into());
+            let now = fixture.now;
+            let sid = "TR_V1".into();
             let negotiation = &mut fixture.negotiation;
             negotiation.subscribe(now, &sid, "PA_x|TR_V1", Kind::Video, formats);
             if role == PeerRole::Single {

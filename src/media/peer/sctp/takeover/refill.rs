@@ -112,7 +112,8 @@ impl Refill {
     }
 
     fn try_fill(&self, next: u32, first: u32) -> Option<Vec<Vec<u8>>> {
-        let (number, ssn) = (self.number?, self.ssn?);
+        let number = self.number?;
+        let ssn = self.ssn?;
         let mut later = self.after_gap.iter();
         let (end, after) = later.find_map(|(position, seen)| Some((*position, seen.data?)))?;
         let is_missing = |position: &u32| !self.after_gap.contains_key(position);

@@ -132,7 +132,8 @@ impl Sctp {
         let Some(restart) = &mut self.restart else {
             return;
         };
-        let (endpoint, limits) = (&mut self.endpoint, &self.limits);
+        let endpoint = &mut self.endpoint;
+        let limits = &self.limits;
         let begun = contain("sctp", || {
             endpoint.connect(now, ClientConfig::new(transport_config(limits)), PEER)
         });

@@ -332,7 +332,8 @@ impl Sctp {
         previous: PreviousAssociation,
         channels: &[(Channel, u16)],
     ) -> bool {
-        let (endpoint, limits) = (&mut self.endpoint, &self.limits);
+        let endpoint = &mut self.endpoint;
+        let limits = &self.limits;
         let begun = contain("sctp", || {
             let config = transport_config(limits);
             RestoredAssociation::begin(now, previous, channels, endpoint, config)
@@ -455,7 +456,8 @@ fn establish(
 ) -> Option<(u32, u32)> {
     let init = sent_by(now, &mut session.association)?;
     let chunk = wire::chunks(&init).find(|chunk| chunk.kind == wire::INIT)?;
-    let (tag, initial) = (chunk.u32(4)?, chunk.u32(16)?);
+    let tag = chunk.u32(4)?;
+    let initial = chunk.u32(16)?;
     let mut value = Vec::with_capacity(16 + PARAMETERS.len());
     value.extend_from_slice(&state.client_tag.to_be_bytes());
     value.extend_from_slice(&state.window.to_be_bytes());

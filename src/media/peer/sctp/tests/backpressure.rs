@@ -53,7 +53,8 @@ fn reliable_messages_to_a_briefly_unresponsive_client_are_queued_without_blockin
     let mut link = Link::opened();
     let backlog = Backlog::default();
     for index in 0..COUNT {
-        let (message, share) = (numbered(index).into(), backlog.add(1000));
+        let message = numbered(index).into();
+        let share = backlog.add(1000);
         let sent = link
             .server
             .send_shared(link.now, Channel::Reliable, message, Some(share));
@@ -85,13 +86,15 @@ fn slow_consumer_loses_messages_instead_of_blocking_senders() {
     link.open(2);
     link.run(Duration::from_secs(1), |link| link.opened.len() == 1);
     let backlog = Backlog::default();
-    let (mut sent, mut down) = (0, VecDeque::new());
+    let mut sent = 0;
+    let mut down = VecDeque::new();
     for _ in 0..400 {
         for _ in 0..50 {
             if backlog.bytes() >= Backlog::FULL {
                 break;
             }
-            let (message, share) = (numbered(sent).into(), backlog.add(1000));
+            let message = numbered(sent).into();
+            let share = backlog.add(1000);
             let result = link
                 .server
                 .send_shared(link.now, Channel::Reliable, message, Some(share));
@@ -170,9 +173,11 @@ fn sctp_delivery_keeps_pace_with_a_client_whose_receive_buffer_is_only_1500_byte
 fn slow_consumer_loses_nothing_and_blocks_no_sender_without_a_threshold() {
     const COUNT: u32 = 400;
     let mut link = Link::opened();
-    let (backlog, mut down) = (Backlog::default(), VecDeque::new());
+    let backlog = Backlog::default();
+    let mut down = VecDeque::new();
     for index in 0..COUNT {
-        let (message, share) = (numbered(index).into(), Some(backlog.add(1000)));
+        let message = numbered(index).into();
+        let share = Some(backlog.add(1000));
         let sent = link
             .server
             .send_shared(link.now, Channel::Reliable, message, share);

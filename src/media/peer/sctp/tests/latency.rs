@@ -15,9 +15,12 @@ struct Link {
 /// in milliseconds.
 fn ages(link: &Link, channel: Channel, frame_bytes: usize, interval_ms: u16) -> Vec<u16> {
     let mut net = Net::opened_by_client(0.0);
-    let (start, packets) = (net.now, frame_bytes.div_ceil(PACKET_BYTES));
-    let (mut free_at, mut in_flight) = (start, VecDeque::new());
-    let (mut arrived, mut ages) = (HashMap::<u16, usize>::new(), Vec::new());
+    let start = net.now;
+    let packets = frame_bytes.div_ceil(PACKET_BYTES);
+    let mut free_at = start;
+    let mut in_flight = VecDeque::new();
+    let mut arrived = HashMap::<u16, usize>::new();
+    let mut ages = Vec::new();
     for ms in 0..12_000_u16 {
         let now = start + Duration::from_millis(ms.into());
         if ms < 10_000 && ms % interval_ms == 0 {

@@ -154,7 +154,8 @@ async fn room_list_is_paginated() {
         propose(&port.group, join(name, "a", 1)).await;
     }
     let mut client = port.client().await;
-    let (mut seen, mut token) = (Vec::new(), String::new());
+    let mut seen = Vec::new();
+    let mut token = String::new();
     loop {
         let request = proto::ListRoomsRequest {
             consistency: 0,

@@ -181,7 +181,8 @@ impl Rooms {
             return Some(Reach::All);
         };
         let (sender, otherwise) = if let Some(viewer) = audience.viewers.get_mut(&message.from) {
-            let (own, all) = (&mut viewer.chat.messages, &mut audience.chat.from_viewers);
+            let own = &mut viewer.chat.messages;
+            let all = &mut audience.chat.from_viewers;
             if !take(own, now, message, cost(1, VIEWER_PER_SECOND))
                 || !take(all, now, message, cost(1, NODE_PER_SECOND))
             {

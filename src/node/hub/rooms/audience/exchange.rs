@@ -55,7 +55,8 @@ impl Rooms {
         for name in self.audiences.rooms.clone() {
             self.tick_audience(now.instant, &name);
         }
-        let (audiences, regions) = (&mut self.audiences, &self.state.regions);
+        let audiences = &mut self.audiences;
+        let regions = &self.state.regions;
         let unreachable = &mut audiences.unreachable_since;
         unreachable.retain(|name, _| regions.is_unreachable(name));
         for (name, _) in regions
@@ -224,7 +225,8 @@ impl Rooms {
             .get_mut(name)
             .and_then(|one| one.audience.as_mut())
         {
-            (audience.is_leaving, audience.used_at) = (false, now);
+            audience.is_leaving = false;
+            audience.used_at = now;
         }
     }
 
@@ -267,7 +269,8 @@ impl Rooms {
         for ((to, boot), changes) in self.audiences.webhooks.take_changes(&self.state) {
             let mut changes = changes.iter().map(write_change).peekable();
             while changes.peek().is_some() {
-                let (mut part, mut bytes) = (Vec::new(), 0);
+                let mut part = Vec::new();
+                let mut bytes = 0;
                 while let Some(change) = changes.next_if(|_| bytes < CHECKPOINT_BYTES_MAX) {
                     bytes += change.encoded_len();
                     part.push(change);
