@@ -5,6 +5,38 @@
 //! node, in log order. Sessions, the reconciler and the admin API read [`State`] snapshots and the
 //! ordered [`event::Event`]s. The crate is deterministic and does no I/O: time and random ids
 //! arrive as fields of commands.
+//!
+//! # Example
+//!
+//! A committed command creates a room. A retry gets the same reply, and changes nothing.
+//!
+//! ```
+//! use flotilla_model::State;
+//! use flotilla_model::command::{Command, CreateRoom, LoggedCommand};
+//! use flotilla_model::id::{RequestId, RoomName, UnixMillis};
+//!
+//! let name = RoomName::from("lobby");
+//! let entry = LoggedCommand {
+//!     at: UnixMillis(1_700_000_000_000),
+//!     request: RequestId(1),
+//!     origin: None,
+//!     command: Command::CreateRoom(CreateRoom {
+//!         name: name.clone(),
+//!         sid: "RM_1".into(),
+//!         options: Default::default(),
+//!         metadata: "Welcome".into(),
+//!     }),
+//! };
+//!
+//! let mut state = State::default();
+//! let applied = state.apply(&entry);
+//! assert_eq!(state.rooms[&name].metadata, "Welcome");
+//! assert_eq!(applied.events.len(), 1);
+//!
+//! let retried = state.apply(&entry);
+//! assert_eq!(retried.result, applied.result);
+//! assert!(retried.events.is_empty());
+//! ```
 
 pub mod agent;
 pub mod apply;
