@@ -137,6 +137,12 @@ impl Group {
         }
     }
 
+    /// Asks the other members whether this node is not one of them. Its own log rarely shows that,
+    /// because the leader stops replicating to a removed node.
+    pub async fn is_removed(&self) -> bool {
+        self.verify(Vec::new()).await == Err(Mismatch::Removed)
+    }
+
     /// Returns the cluster addresses of the other members.
     #[must_use]
     pub fn peer_addresses(&self) -> Vec<String> {

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde_norway::Value;
-use sha2::Digest;
 use thiserror::Error;
 
 pub mod access;

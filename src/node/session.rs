@@ -13,7 +13,6 @@ use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::session::{Joining, Session};
 use flotilla_signal::whip;
-use futures_util::FutureExt as _;
 use rand::RngCore as _;
 use tokio::sync::oneshot;
 

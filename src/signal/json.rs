@@ -30,7 +30,10 @@ pub(crate) trait Described: prost::Message + Default {
 
     /// Returns the message's descriptor.
     fn descriptor() -> MessageDescriptor {
+        // prost writes `Sip` for the protocol's `SIP`.
+        let is_meant = |one: &MessageDescriptor| one.full_name().eq_ignore_ascii_case(Self::NAME);
         POOL.get_message_by_name(Self::NAME)
+            .or_else(|| POOL.all_messages().find(is_meant))
             .expect("build.rs compiles the file of every described message")
     }
 }

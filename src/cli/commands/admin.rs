@@ -110,8 +110,8 @@ pub(crate) enum Consistency {
 
 #[derive(Subcommand, Clone)]
 enum AdminCommand {
-    /// Show the region's health, leader, voters, log positions and replication lag. Without --json,
-    /// exit with 2 if it is degraded, and with 3 if it is unavailable.
+    /// Show the region's health, leader, voters, log positions and replication lag. Exit
+    /// with 2 if it is degraded, and with 3 if it is unavailable.
     Status,
     /// List nodes with their state and load.
     Nodes,

@@ -180,7 +180,7 @@ impl State {
 }
 
 impl Edit<'_> {
-    /// Keeps only the most recently featured participants of this region in the viewers' sight.
+    /// Shows viewers only the most recently featured participants of this region.
     pub(super) fn limit_featured(&mut self) {
         let featured = self.room.participants.featured();
         let own =

@@ -17,13 +17,15 @@ use crate::proposal::can_change;
 
 /// The beginning of the reason that a node gives until its start has finished.
 pub(super) const STARTING: &str = "this node is starting";
-/// The reason of a node that has seen its own removal, until it restarts.
+/// The reason of a node that the leader has removed, until it restarts.
 pub(super) const REMOVED: &str =
     "this node was removed from the cluster, and joins again as a learner unless you stop it";
 /// How long a linearizable read counts as proof that this node replicates the log.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
-/// Timeout of that read, and of the whole check. After a later answer, HAProxy counts the node as dead.
+/// Timeout of that read, with the wait for a leader. After two seconds, HAProxy counts the node as dead.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a node without a quorum waits to hear that it was removed. It delays the answer.
+const REMOVAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// When a linearizable read last succeeded on this node.
 #[derive(Default)]
@@ -85,14 +87,9 @@ fn not_ready(status: u16, reason: &str) -> Response {
     text(status, format!("Not Ready: {reason}"))
 }
 
-/// Whether the log has removed this node. A node that is still starting is no member either.
-pub(super) fn was_removed(group: &Group) -> bool {
-    let status = group.status();
-    status
-        .members
-        .iter()
-        .all(|member| member.node != status.node)
-        || !group.state().nodes.contains_key(&status.node)
+/// Whether a started node lacks a quorum because it was removed.
+pub(super) async fn was_removed(group: &Group) -> bool {
+    tokio::time::timeout(REMOVAL_TIMEOUT, group.is_removed()).await == Ok(true)
 }
 
 /// Returns why this node should get no new clients.
@@ -101,8 +98,6 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
     let own = state.nodes.get(&shared.node).map(|own| own.state);
     Some(if !shared.open.load(Ordering::Relaxed) {
         "this node is stopping"
-    } else if was_removed(&shared.group) {
-        REMOVED
     } else if own == Some(NodeState::Draining) {
         "this node is draining; `flotilla node resume` ends that"
     } else if own.is_some_and(NodeState::is_lost) {
@@ -110,7 +105,11 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
     } else if state.regions.is_closed() {
         "this region is out of service; see `flotilla admin regions`"
     } else if !shared.confirmation.replicates(&shared.group).await {
-        "the region's group has no leader with a majority that this node reaches"
+        if was_removed(&shared.group).await {
+            REMOVED
+        } else {
+            "the region's group has no leader with a majority that this node reaches"
+        }
     } else if shared.sessions.shards.relay_health().is_isolated() {
         "no other node answers this node's relays; open the media UDP ports between the nodes"
     } else {

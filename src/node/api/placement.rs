@@ -68,7 +68,12 @@ impl Shared {
         let state = self.group.state();
         let loads = shards.handles().iter().map(|shard| shard.load_percent());
         let occupancy = Occupancy {
-            sessions: hub.session_count(),
+            // Counting visits every room.
+            sessions: if self.config.participants_max > 0 && demand != Demand::Continue {
+                hub.session_count()
+            } else {
+                0
+            },
             sessions_max: self.config.participants_max as usize,
             is_overloaded: self.overloaded.load(Ordering::Relaxed),
             has_audience: state

@@ -1,6 +1,6 @@
 //! The kinds of session, and what each may do.
 //!
-//! A session learns its kind when it joins or is taken over. Only a viewer's promotion changes it.
+//! A session learns its kind when it joins or is taken over. A promotion or a lost permission changes it.
 //! Other code asks the questions below, so a new kind must answer each of them here.
 
 use flotilla_model::participant::Client;
@@ -61,6 +61,14 @@ impl SessionKind {
         }
     }
 
+    /// Returns the kind after a change of permissions. An encoder that may not publish can only play.
+    pub(super) const fn limited_to(self, permission: &Permission) -> Self {
+        match self {
+            Self::Whip if !permission.can_publish => Self::Whep,
+            _ => self,
+        }
+    }
+
     /// Whether the Raft log has the participant. Otherwise its node applies its commands, and room
     /// states and events do not show it.
     #[must_use]
@@ -115,5 +123,29 @@ impl SessionKind {
             Self::Whep | Self::WhepViewer => DrainAction::Leave,
             Self::Whip => DrainAction::Stay,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoder_stays_through_a_drain_only_while_it_may_publish() {
+        let client = Client {
+            uses_http: Some(true),
+            ..Client::default()
+        };
+        let mut permission = flotilla_model::fixture::permission();
+        let kind = SessionKind::of(&client, &permission);
+        assert_eq!(
+            kind.limited_to(&permission).drain_action(),
+            DrainAction::Stay
+        );
+        permission.can_publish = false;
+        assert_eq!(
+            kind.limited_to(&permission).drain_action(),
+            DrainAction::Leave
+        );
     }
 }

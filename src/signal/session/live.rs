@@ -362,6 +362,7 @@ impl Live {
         match room.participants.get(&core.identity) {
             Some(me) if me.sid == core.sid => {
                 self.me = Arc::clone(me);
+                core.kind = core.kind.limited_to(&me.permission);
                 if me.home == core.config.node {
                     self.epoch = me.epoch;
                 }

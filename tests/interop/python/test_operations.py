@@ -445,6 +445,10 @@ def test_dead_voter_is_replaced_and_removed_and_returns_as_a_learner(cloud, host
     assert len(list(dead.data.glob("raft.set-aside.*"))) == 1
     assert "because it was removed from the region" in dead.log.read_text()
 
+    # A running node says so itself, until it joins again.
+    learner.admin("remove-node", str((ids - living).pop()))
+    Cluster.wait(lambda: "this node was removed" in dead.cli("cluster", "status")[1], 10, "the status names the removal")
+
 
 def test_different_values_of_bootstrap_expect_are_refused(hosts):
     configure(hosts[1], bootstrap_expect=2)

@@ -48,7 +48,7 @@ impl AdminService {
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
         let is_starting = self.context.is_starting.load(Ordering::Relaxed);
-        let health = if !is_starting && was_removed(group) {
+        let health = if !has_quorum && !is_starting && was_removed(group).await {
             problems = vec![REMOVED.to_owned()];
             proto::Health::Unavailable
         } else if !has_quorum {
