@@ -18,7 +18,7 @@ use crate::forward::rewrite::{
 use crate::forward::select::{LAYERS_MAX, lower};
 use crate::forward::track::{CodecRole, quality_of};
 use crate::parameters::SendSection;
-use crate::receive::report::{SenderClock, to_ticks};
+use crate::receive::report::{SenderClock, to_ntp, to_ticks};
 use crate::receive::ring::{Ring, StoredPacket};
 use crate::receive::stream::Stream;
 use crate::rtp::rtcp::{SenderInfo, Writer};
@@ -534,6 +534,15 @@ impl Subscription {
         wire.send_rtcp(self.peer, |buffer| {
             let mut writer = Writer::new(buffer);
             writer.sender_report(ssrc, &info, &[]);
+            // `now` may be the arrival time of a frame, and so precede that of the RRTR.
+            if let Some((to, at)) = self
+                .cold
+                .reports
+                .reference_time
+                .take_if(|(_, at)| *at <= now)
+            {
+                writer.dlrr(ssrc, to, (to_ntp(now - at) >> 16) as u32);
+            }
             writer.len()
         });
     }

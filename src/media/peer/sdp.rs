@@ -238,6 +238,8 @@ pub struct Feedback {
     pub remb: bool,
     /// `transport-cc`: the receiver reports arrival times.
     pub transport_cc: bool,
+    /// `a=rtcp-xr:rcvr-rtt`, of the whole section: the receiver measures the RTT (RFC 3611 §5.1).
+    pub receiver_rtt: bool,
 }
 
 /// One RTP payload type of an SDP media section, with its codec parameters.

@@ -65,6 +65,9 @@ pub struct Reception {
     received: u64,
     expected_prior: u64,
     received_prior: u64,
+    /// The part of `received` that a retransmission or redundancy has recovered.
+    repaired: u64,
+    repaired_prior: u64,
     /// Interarrival jitter in RTP ticks, scaled by 16 (RFC 3550 §A.8).
     jitter: u32,
     transit: Option<u32>,
@@ -90,6 +93,7 @@ impl Reception {
         self.highest = self.highest.max(sequence);
         self.received += 1;
         let Some(transit) = transit else {
+            self.repaired += 1;
             return;
         };
         if let Some(before) = self.transit.replace(transit) {
@@ -117,12 +121,17 @@ impl Reception {
         self.jitter >> 4
     }
 
-    /// Returns the fraction lost since the last report block, in 1/256. Does not start a new
-    /// interval.
+    /// Returns the fraction that is still missing since the last report block, in 1/256. Does not start
+    /// a new interval.
     #[must_use]
-    pub fn fraction_lost(&self) -> u8 {
+    pub fn fraction_unrepaired(&self) -> u8 {
+        self.fraction_lost(0)
+    }
+
+    /// Counts `repaired` of the interval's received packets as lost.
+    fn fraction_lost(&self, repaired: u64) -> u8 {
         let expected = self.expected() - self.expected_prior;
-        let received = self.received - self.received_prior;
+        let received = self.received - self.received_prior - repaired;
         if expected == 0 || received >= expected {
             return 0;
         }
@@ -138,9 +147,12 @@ impl Reception {
     }
 
     /// Returns the report block for the current interval and starts the next interval.
+    ///
+    /// The block gives the loss before repair, from which a publisher decides on Opus FEC.
     pub fn take_block(&mut self, now: Instant, ssrc: u32) -> ReportBlock {
-        let fraction_lost = self.fraction_lost();
-        let lost = self.expected() as i64 - self.received as i64;
+        let fraction_lost = self.fraction_lost(self.repaired - self.repaired_prior);
+        let lost = self.expected() as i64 - (self.received - self.repaired) as i64;
+        self.repaired_prior = self.repaired;
         self.expected_prior = self.expected();
         self.received_prior = self.received;
         let delay = self.last_report_at.map_or(0, |at| {
@@ -192,11 +204,16 @@ mod tests {
         assert_eq!(block.fraction_lost, 51); // 1 of 5
         assert_eq!(block.packets_lost, 1);
         assert_eq!(block.highest_sequence, 104);
-        reception.received(102, None);
+        reception.received(102, Some(0));
         reception.received(105, Some(0));
         let block = reception.take_block(now, 1);
-        assert_eq!(block.fraction_lost, 0);
-        assert_eq!(block.packets_lost, 0);
+        assert_eq!((block.fraction_lost, block.packets_lost), (0, 0));
+        // A repaired packet stays lost for the publisher, unlike a reordered one.
+        reception.received(107, Some(0));
+        reception.received(106, None);
+        assert_eq!(reception.fraction_unrepaired(), 0);
+        let block = reception.take_block(now, 1);
+        assert_eq!((block.fraction_lost, block.packets_lost), (128, 1));
     }
 
     #[test]

@@ -284,7 +284,7 @@ impl Stream {
         self.highest.is_some_and(|highest| {
             let number = extend_16(highest, sequence);
             number >= self.first
-                && number <= highest + red::REDUNDANT_MAX as u64
+                && number <= highest + JUMP_MAX
                 && number + self.ring.capacity() as u64 > highest
                 && self.ring.find(number).is_none()
         })

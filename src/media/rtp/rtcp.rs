@@ -1,7 +1,7 @@
 //! Parses and writes compound RTCP packets without allocating.
 //!
 //! Publishers send sender reports and BYE. Subscribers send receiver reports, NACK, PLI, FIR and
-//! REMB. See RFC 3550 §6, RFC 4585 §6, RFC 5104 §4.3.1 and draft-alvestrand-rmcat-remb.
+//! REMB. See RFC 3550 §6, RFC 3611 §4, RFC 4585 §6, RFC 5104 §4.3.1 and draft-alvestrand-rmcat-remb.
 
 use crate::discard::Discard;
 
@@ -11,6 +11,9 @@ const SOURCE_DESCRIPTION: u8 = 202;
 const BYE: u8 = 203;
 const TRANSPORT_FEEDBACK: u8 = 205;
 const PAYLOAD_FEEDBACK: u8 = 206;
+const EXTENDED_REPORT: u8 = 207;
+const BLOCK_RRTR: u8 = 4;
+const BLOCK_DLRR: u8 = 5;
 const FORMAT_NACK: u8 = 1;
 const FORMAT_TWCC: u8 = 15;
 const FORMAT_PLI: u8 = 1;
@@ -51,6 +54,15 @@ pub struct SenderInfo {
     pub packets: u32,
     /// Payload bytes sent.
     pub bytes: u32,
+}
+
+/// A receiver reference time report (RRTR, RFC 3611 §4.4). Its answer gives a receiver the RTT.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReferenceTime {
+    /// The receiver's SSRC.
+    pub ssrc: u32,
+    /// Middle 32 bits of the report's NTP timestamp.
+    pub time: u32,
 }
 
 /// One packet within a compound RTCP packet.
@@ -99,6 +111,8 @@ pub enum Packet<'a> {
     },
     /// Transport-wide feedback: the whole packet, see [`crate::rtp::twcc`].
     Twcc(&'a [u8]),
+    /// An extended report with an RRTR block. Other blocks are ignored.
+    ReferenceTime(ReferenceTime),
     /// An unsupported packet type.
     Other,
 }
@@ -199,8 +213,31 @@ fn parse_one<'a>(
             Packet::Fir(FirEntries(body.get(8..).ok_or(Discard::Truncated)?))
         }
         (PAYLOAD_FEEDBACK, FORMAT_REMB) => remb(body)?,
+        (EXTENDED_REPORT, _) => extended_report(body)?,
         _ => Packet::Other,
     })
+}
+
+fn extended_report(body: &[u8]) -> Result<Packet<'_>, Discard> {
+    let (ssrc, mut rest) = body.split_first_chunk().ok_or(Discard::Truncated)?;
+    let mut packet = Packet::Other;
+    while !rest.is_empty() {
+        let &[kind, _, high, low] = rest.first_chunk().ok_or(Discard::Truncated)?;
+        let words = usize::from(u16::from_be_bytes([high, low]));
+        let block = rest.split_off(..4 + 4 * words).ok_or(Discard::Truncated)?;
+        match kind {
+            BLOCK_RRTR if words == 2 => {
+                packet = Packet::ReferenceTime(ReferenceTime {
+                    ssrc: u32::from_be_bytes(*ssrc),
+                    time: word(block, 6),
+                });
+            }
+            BLOCK_RRTR => return Err(Discard::Malformed),
+            BLOCK_DLRR if words % 3 != 0 => return Err(Discard::Malformed),
+            _ => {}
+        }
+    }
+    Ok(packet)
 }
 
 fn remb(body: &[u8]) -> Result<Packet<'_>, Discard> {
@@ -383,6 +420,20 @@ impl<'a> Writer<'a> {
         body[4] = 1;
         body[5] = name.len() as u8;
         body[6..6 + name.len()].copy_from_slice(name);
+        true
+    }
+
+    /// Appends the answer to an RRTR that arrived `delay` ago, in 1/65,536 s (DLRR, RFC 3611 §4.5).
+    pub fn dlrr(&mut self, sender: u32, to: ReferenceTime, delay: u32) -> bool {
+        let Some(body) = self.reserve(0, EXTENDED_REPORT, 20) else {
+            return false;
+        };
+        let head = u32::from_be_bytes([BLOCK_DLRR, 0, 0, 3]);
+        body.copy_from_slice(
+            [sender, head, to.ssrc, to.time, delay]
+                .map(u32::to_be_bytes)
+                .as_flattened(),
+        );
         true
     }
 

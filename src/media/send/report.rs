@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::rtp::rtcp::ReportBlock;
+use crate::rtp::rtcp::{ReferenceTime, ReportBlock};
 
 /// Time between reception reports to publishers, and between sender reports to subscribers.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,6 +24,8 @@ pub struct Reports {
     /// Fraction lost in 1/256, from the latest receiver report.
     fraction_lost: u8,
     has_report: bool,
+    /// The RRTR that the next sender report answers, and its arrival time.
+    pub reference_time: Option<(ReferenceTime, Instant)>,
 }
 
 impl Reports {

@@ -17,7 +17,7 @@ use crate::forward::track::Track;
 use crate::index::IdMap;
 use crate::receive::report::SenderClock;
 use crate::receive::stream::Stream;
-use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, SenderInfo};
+use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, ReportBlock, SenderInfo};
 use crate::stats::TrackSource;
 use crate::wire::Wire;
 
@@ -37,13 +37,25 @@ impl Router {
         if let Some(estimator) = &mut state.estimator {
             estimator.handle_rtcp(now);
         }
+        let mut reported = None;
         for packet in rtcp::packets(compound) {
             match packet? {
+                Packet::ReferenceTime(time) => {
+                    // libwebrtc sends one compound packet for each stream, whose sender report carries the answer.
+                    for ReportBlock { ssrc, .. } in reported.take().into_iter().flatten() {
+                        if let Some(track) = self.sent_track(peer, ssrc)
+                            && let Some(subscription) = track.subscription_mut(peer)
+                        {
+                            subscription.cold.reports.reference_time = Some((time, arrived));
+                        }
+                    }
+                }
                 Packet::SenderReport { ssrc, info, blocks } => {
                     self.handle_sender_report(now, peer, ssrc, &info);
                     self.handle_report_blocks(arrived, peer, blocks);
                 }
                 Packet::ReceiverReport { blocks, .. } => {
+                    reported = Some(blocks);
                     self.handle_report_blocks(arrived, peer, blocks)
                 }
                 Packet::Nack { media, pairs } => self.retransmit(now, peer, media, pairs, wire),

@@ -409,15 +409,12 @@ impl Router {
                     {
                         continue;
                     }
+                    let unrepaired = stream.reception.fraction_unrepaired();
                     blocks[count] = stream.reception.take_block(now, stream.ssrc);
                     ssrcs[count] = stream.ssrc;
-                    fraction_lost = fraction_lost.max(blocks[count].fraction_lost);
+                    fraction_lost = fraction_lost.max(unrepaired);
                     if !is_muted {
-                        peer.quality.observe(loss_points(
-                            kind,
-                            has_red,
-                            blocks[count].fraction_lost,
-                        ));
+                        peer.quality.observe(loss_points(kind, has_red, unrepaired));
                     }
                     received += stream.bitrate.0;
                     count += 1;

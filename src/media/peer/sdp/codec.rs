@@ -300,6 +300,7 @@ pub fn offer(kind: Kind) -> Vec<Accepted> {
             fir: true,
             remb: true,
             transport_cc: true,
+            receiver_rtt: true,
         },
     };
     let h264 = |pt, profile, id| {

@@ -443,6 +443,15 @@ impl SectionBuilder {
                     self.repairs.push((media, repair));
                 }
             }
+            "rtcp-xr" if value.split(' ').any(|one| one.starts_with("rcvr-rtt=all")) => {
+                self.feedbacks.push((
+                    None,
+                    Feedback {
+                        receiver_rtt: true,
+                        ..Feedback::default()
+                    },
+                ));
+            }
             "rtcp-mux" => section.rtcp_mux = true,
             "bundle-only" => section.bundle_only = true,
             "sctp-port" => {
@@ -523,6 +532,7 @@ impl Feedback {
             fir: self.fir || other.fir,
             remb: self.remb || other.remb,
             transport_cc: self.transport_cc || other.transport_cc,
+            receiver_rtt: self.receiver_rtt || other.receiver_rtt,
         }
     }
 }

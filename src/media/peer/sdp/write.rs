@@ -221,6 +221,9 @@ fn write_media_attributes(text: &mut String, body: &MediaBody) {
     }
     line(text, format_args!("a=rtcp-mux"));
     line(text, format_args!("a=rtcp-rsize"));
+    if body.codecs.iter().any(|codec| codec.feedback.receiver_rtt) {
+        line(text, format_args!("a=rtcp-xr:rcvr-rtt=all"));
+    }
     for codec in &body.codecs {
         write_codec(text, codec);
     }

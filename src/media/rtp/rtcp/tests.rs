@@ -150,3 +150,35 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn extended_report_yields_its_reference_time_or_a_discard() {
+    let parse = |blocks: &[u8]| {
+        let head = [0x80, 207, 0, 1 + blocks.len() as u8 / 4, 0, 0, 0, 9];
+        let bytes = [&head, blocks].concat();
+        packets(&bytes)
+            .next()
+            .expect("one packet")
+            .map(|packet| match packet {
+                Packet::ReferenceTime(time) => Some(time),
+                _ => None,
+            })
+    };
+    let time = ReferenceTime {
+        ssrc: 9,
+        time: 0x0304_0506,
+    };
+    assert_eq!(
+        parse(&[42, 0, 0, 0, 4, 0, 0, 2, 1, 2, 3, 4, 5, 6, 7, 8]),
+        Ok(Some(time))
+    );
+    assert_eq!(parse(&[42, 0, 0, 0]), Ok(None));
+    assert_eq!(parse(&[4, 0, 0, 2, 1, 2, 3, 4]), Err(Discard::Truncated));
+    assert_eq!(parse(&[4, 0, 0, 1, 1, 2, 3, 4]), Err(Discard::Malformed));
+    assert_eq!(parse(&[5, 0, 0, 1, 1, 2, 3, 4]), Err(Discard::Malformed));
+
+    let mut answer = [0; 24];
+    assert!(Writer::new(&mut answer).dlrr(7, time, 8));
+    let words = [0x80cf_0005, 7, 0x0500_0003, 9, 0x0304_0506, 8];
+    assert_eq!(answer, words.map(u32::to_be_bytes).as_flattened());
+}
