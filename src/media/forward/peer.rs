@@ -12,6 +12,7 @@ use crate::parameters::SendSection;
 use crate::peer::snapshot::SentStream;
 use crate::receive::demux::Demux;
 use crate::rtp::twcc::Arrivals;
+use crate::send::redundancy::Redundancy;
 use crate::send::stall::Stall;
 
 /// Assumed RTT to a publisher, until the delay between a NACK and its retransmission has been
@@ -52,6 +53,8 @@ pub struct Peer {
     pub transport_cc: Option<u8>,
     /// The video pause of a client that reads its TCP connection too slowly.
     pub stall: Stall,
+    /// Whether the client gets delayed copies of its audio.
+    pub redundancy: Redundancy,
     /// Measures the connection quality.
     pub quality: QualityMeter,
     /// When the next receiver report is due.
@@ -81,6 +84,7 @@ impl Peer {
             estimator: None,
             transport_cc: None,
             stall: Stall::default(),
+            redundancy: Redundancy::default(),
             quality: QualityMeter::default(),
             report_at: now,
             remb_bps: 0,

@@ -149,6 +149,12 @@ impl Template {
         template
     }
 
+    /// Returns whether payloads are sent as RED.
+    #[must_use]
+    pub const fn has_red(&self) -> bool {
+        self.red.is_some()
+    }
+
     /// Returns the header length in bytes.
     #[must_use]
     pub fn header_len(&self) -> usize {
@@ -502,6 +508,8 @@ mod tests {
             frame_number: None,
             dependencies_len: 0,
             carries_redundant: false,
+            is_late: false,
+            delay_ms: 0,
         }
     }
 

@@ -37,6 +37,7 @@ use crate::stats::{Stats, TrackSource, Traffic};
 use crate::wire::Wire;
 
 mod allocation;
+mod copies;
 mod describe;
 mod detours;
 mod feedback;
@@ -114,6 +115,8 @@ pub struct Router {
     unallocated: IdSet<PeerId>,
     /// The peers to which a probe is being sent.
     probing: Vec<PeerId>,
+    /// The peers that get delayed copies of their audio, and when to look for the next ones.
+    copying: IdMap<PeerId, Instant>,
     /// Indices in `tracks` of the tracks whose packets await fan-out, oldest first.
     pending: VecDeque<usize>,
     events: VecDeque<Event>,
@@ -144,6 +147,7 @@ impl Router {
             timers: Timers::new(now),
             unallocated: IdSet::default(),
             probing: Vec::new(),
+            copying: IdMap::default(),
             pending: VecDeque::with_capacity(64),
             events: VecDeque::with_capacity(64),
             discards: DiscardCounts::default(),

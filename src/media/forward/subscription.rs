@@ -29,10 +29,12 @@ use crate::send::segment::{History, Segment};
 use crate::wire::{RtpSink, Wire};
 
 mod catch_up;
+mod repair;
 mod takeover;
 mod temporal;
 
 pub use catch_up::CatchUp;
+pub use repair::SentPacket;
 use temporal::{Decision, TemporalFilter};
 
 /// Sentinel layer index meaning that no layer is selected.
@@ -49,8 +51,6 @@ const BLANK_INTERVAL: Duration = Duration::from_millis(50);
 const SILENCE_FRAMES: u8 = 5;
 /// Duration of one silence frame.
 const SILENCE_DURATION: Duration = Duration::from_millis(20);
-/// From this reported loss, each audio packet is retransmitted only once. In 1/256: 15 %.
-const AUDIO_LOSS_HIGH: u8 = 38;
 /// Assumed RTT until the subscriber's first receiver report.
 const RTT_DEFAULT: Duration = Duration::from_millis(100);
 
@@ -120,6 +120,9 @@ pub struct Cold {
     pub switches: u64,
     /// Retransmission rate limiter.
     pub retransmissions: Retransmissions,
+    /// Number of audio packets sent again as delayed copies.
+    pub copies: u64,
+    audio: repair::AudioRepair,
     /// Whether the client showed the track before a takeover.
     pub has_resumed: bool,
     /// Whether another track began this RTP stream.
@@ -207,6 +210,8 @@ impl Subscription {
                 key_frame_at: now,
                 switches: 0,
                 retransmissions: Retransmissions::default(),
+                copies: 0,
+                audio: Default::default(),
                 has_resumed: false,
                 follows_other_track: false,
                 has_prefetched: false,
@@ -320,6 +325,7 @@ impl Subscription {
                 self.last_sent = (1 << 16) + u64::from(start.sequence & 0x7fff);
                 self.cold.repair_sequence = start.repair_sequence & 0x7fff;
                 self.cold.reports = Reports::default();
+                self.cold.audio = Default::default();
                 self.report_at = None;
                 self.is_started = false;
                 self.is_restored = false;
@@ -763,70 +769,6 @@ impl Subscription {
             self.segment.first = self.next;
             self.segment.has_mid = false;
         }
-    }
-
-    /// Retransmits a NACKed packet if it is still buffered and the retransmission rate limit allows
-    /// it. Returns the bytes sent.
-    pub fn retransmit<'r, W: Wire>(
-        &mut self,
-        now: Instant,
-        sequence: u16,
-        started_at: Instant,
-        bitrate: Bitrate,
-        ring: impl FnOnce(u8, u32) -> Option<&'r Ring>,
-        wire: &mut W,
-    ) -> Option<usize> {
-        let sent = extend_16(self.last_sent, sequence);
-        if sent > self.last_sent || !self.is_active() {
-            return None;
-        }
-        // Ignore the current sequence number mapping while paused. It includes the numbers of
-        // silence and padding packets. Retransmitting media with those numbers would reuse an SRTP
-        // index.
-        let is_current = self.layer != NO_LAYER && self.segment.received(sent).is_some();
-        let current = is_current.then_some(&self.segment);
-        let found = current.or_else(|| self.cold.history.find_sent(sent));
-        let segment = *found?;
-        let packet = segment.received(sent).and_then(|received| {
-            SharedPacket::find(
-                ring(segment.layer, segment.generation)?,
-                received,
-                started_at,
-            )
-        })?;
-        // Behind a full queue, a client repeats each NACK before the answer can arrive. Repeated
-        // audio would then keep the queue full.
-        let is_lossy_audio =
-            self.cold.codec == Codec::Opus && self.cold.reports.fraction_lost() >= AUDIO_LOSS_HIGH;
-        if is_lossy_audio && self.cold.retransmissions.has_sent(sent) {
-            return None;
-        }
-        let rtt = self.rtt();
-        let len = packet.payload.len() + self.template.header_len();
-        let allowed = self
-            .cold
-            .retransmissions
-            .allow(now, sent, len, rtt, bitrate);
-        if !allowed {
-            return None;
-        }
-        match &self.cold.repair {
-            Some(repair) => {
-                let number = self.cold.repair_sequence;
-                self.cold.repair_sequence = number.wrapping_add(1);
-                let stamp = abs_send_time(started_at, now);
-                wire.send_rtp(self.peer, |buffer| {
-                    write_repair(buffer, repair, &segment, &packet, number, stamp)
-                });
-            }
-            None => {
-                let template = self.template_of(&segment);
-                wire.repeat_rtp(self.peer, |buffer| {
-                    write_media(buffer, template, &segment, &packet)
-                });
-            }
-        }
-        Some(len)
     }
 
     /// Returns whether [`Self::send_probe`] works, which it does even while the track is paused.

@@ -514,7 +514,11 @@ impl Track {
         let layers = (self.pending.iter()).fold(0, |bits, pending| bits | 1 << pending.layer);
         let has_late = self.pending.iter().any(|pending| pending.is_late);
         let is_served = |one: &Subscription| has_late || one.layers() & layers != 0;
-        let arrived = packets.iter().flatten().map(|one| one.stored.arrived).max();
+        let arrived = packets
+            .iter()
+            .flatten()
+            .map(|one| one.stored.forwarded_at())
+            .max();
         for at in from..self.subscriptions.len() {
             if wire.is_full() {
                 self.resume = Some(self.subscriptions[at].peer);

@@ -4,7 +4,7 @@
 //! and to start a subscriber at a buffered key frame. Payloads are unencrypted, and headers are
 //! built per receiver.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::codec::{Codec, Descriptor};
 use crate::rtp::extension::ForwardedExtensions;
@@ -45,9 +45,19 @@ pub struct StoredPacket {
     /// Whether this packet's RED encoding includes the previous packet as a redundant block. This
     /// is decided on arrival, so that retransmissions are identical to the original.
     pub carries_redundant: bool,
+    /// Whether this node passed the packet on after a later one.
+    pub is_late: bool,
+    /// Time from `arrived` until this node passed the packet on, in milliseconds.
+    pub delay_ms: u16,
 }
 
 impl StoredPacket {
+    /// Returns when this node passed the packet on.
+    #[must_use]
+    pub fn forwarded_at(&self) -> Instant {
+        self.arrived + Duration::from_millis(self.delay_ms.into())
+    }
+
     /// Returns whether the packet contains only padding.
     #[must_use]
     pub fn is_padding(&self) -> bool {
@@ -101,6 +111,8 @@ impl Ring {
             frame_number: None,
             dependencies_len: 0,
             carries_redundant: false,
+            is_late: false,
+            delay_ms: 0,
         };
         let new = Self {
             slots: vec![vacant; capacity],
@@ -147,6 +159,17 @@ impl Ring {
         self.payloads[start..start + payload.len()].copy_from_slice(payload);
         self.payloads[start + payload.len()..][..dependencies.len()].copy_from_slice(dependencies);
         true
+    }
+
+    /// Records that a stored packet is passed on now.
+    pub fn mark_forwarded(&mut self, now: Instant, sequence: u64, is_late: bool) {
+        if self.find(sequence).is_some() {
+            let index = self.index(sequence);
+            let stored = &mut self.slots[index];
+            let delay = now.saturating_duration_since(stored.arrived);
+            stored.delay_ms = u16::try_from(delay.as_millis()).unwrap_or(u16::MAX);
+            stored.is_late = is_late;
+        }
     }
 
     /// Returns the dependency descriptor of a packet in this ring, or nothing.
@@ -216,6 +239,8 @@ mod tests {
             frame_number: None,
             dependencies_len: 0,
             carries_redundant: false,
+            is_late: false,
+            delay_ms: 0,
         }
     }
 

@@ -339,8 +339,12 @@ impl Stream {
             frame_number: dependencies::frame_number(described),
             dependencies_len: 0,
             carries_redundant: self.can_carry_redundant(sequence, arrival, payload),
+            is_late: false,
+            delay_ms: 0,
         };
         self.ring.insert(stored, payload, described);
+        self.ring
+            .mark_forwarded(now, sequence, self.highest != Some(sequence));
         self.codec = arrival.codec;
         self.clock_rate = arrival.clock_rate;
         self.record_size(&inspection, arrival.marker);

@@ -114,7 +114,7 @@ impl Router {
             let subscription = &track.subscriptions[index];
             match section.kind {
                 _ if !subscription.settings.enabled => {}
-                Kind::Audio => usage.audio += audio_bps(track, section),
+                Kind::Audio => usage.audio += audio_bps(track, section, peer.redundancy.is_on()),
                 Kind::Video => {
                     let is_measured = track.layers.iter().any(|layer| layer.rates().is_some());
                     let hash = BuildHasherDefault::<DefaultHasher>::new();
@@ -199,7 +199,7 @@ impl Router {
 }
 
 /// Returns the rate of an audio track on the subscriber's link, in bits per second.
-fn audio_bps(track: &Track, section: &SendSection) -> u64 {
+fn audio_bps(track: &Track, section: &SendSection, has_copies: bool) -> u64 {
     let rates = track.layers.first().and_then(|layer| layer.rates());
     let Some([.., all]) = rates else {
         return 0;
@@ -209,7 +209,12 @@ fn audio_bps(track: &Track, section: &SendSection) -> u64 {
     }
     // RED sends each payload twice.
     let is_red = Codec::from_mime(&section.mime) == Codec::Red;
-    all.bitrate.0 + if is_red { all.payload_bps() } else { 0 }
+    let bps = all.bitrate.0 + if is_red { all.payload_bps() } else { 0 };
+    match (has_copies, is_red) {
+        (false, _) => bps,
+        (true, true) => bps + bps / 2,
+        (true, false) => 2 * bps,
+    }
 }
 
 /// Describes a video subscription to the allocator. Returns `None` if it needs no bandwidth.

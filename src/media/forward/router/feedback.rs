@@ -18,6 +18,7 @@ use crate::index::IdMap;
 use crate::receive::report::SenderClock;
 use crate::receive::stream::Stream;
 use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, ReportBlock, SenderInfo};
+use crate::send::redundancy::DISTANCE;
 use crate::stats::TrackSource;
 use crate::wire::Wire;
 
@@ -88,6 +89,7 @@ impl Router {
                 Packet::SourceDescription | Packet::Other => (),
             }
         }
+        self.start_copies(now, peer);
         Ok(())
     }
 
@@ -128,6 +130,9 @@ impl Router {
     fn handle_report_blocks(&mut self, arrived: Instant, peer: PeerId, blocks: Blocks<'_>) {
         for block in blocks {
             let track = self.sent_track(peer, block.ssrc);
+            let is_audio = track
+                .as_ref()
+                .is_some_and(|track| track.kind == Kind::Audio);
             let Some(subscription) = track.and_then(|track| track.subscription_mut(peer)) else {
                 continue;
             };
@@ -135,6 +140,12 @@ impl Router {
             if subscription.ssrc() == Some(block.ssrc) {
                 subscription.cold.reports.received(arrived, &block);
                 subscription.drop_mid();
+                if is_audio
+                    && let Some(losses) = subscription.record_report(block)
+                    && let Some(state) = self.peers.get_mut(&peer)
+                {
+                    state.redundancy.handle_report(arrived, losses);
+                }
             }
         }
     }
@@ -187,23 +198,41 @@ impl Router {
         if subscription.ssrc() != Some(media) {
             return;
         }
-        let bitrate = layers
-            .get(usize::from(subscription.layer()))
-            .map_or(Bitrate(0), |layer| layer.stream.bitrate);
+        // The last number and the length of the current run of lost audio packets.
+        let mut run: Option<(u64, u8)> = None;
         pairs.for_each_sequence(|sequence| {
             subscription.cold.nacks += 1;
-            if estimator_of(&mut self.peers, peer).is_some_and(|one| !one.may_repair(now, kind)) {
+            let stream = |layer: usize| Some(&layers.get(layer)?.stream);
+            let (Some(sent), Some(state)) = (
+                subscription.find_sent(sequence, started_at, stream),
+                self.peers.get_mut(&peer),
+            ) else {
+                return;
+            };
+            if kind == Kind::Audio {
+                if subscription.record_nack(&sent) {
+                    if let Some((_, packets)) = run.take_if(|(last, _)| *last + 1 != sent.number) {
+                        state.redundancy.handle_run(now, packets);
+                    }
+                    run = Some((
+                        sent.number,
+                        run.map_or(1, |(_, packets)| packets.saturating_add(1)),
+                    ));
+                }
+                // A packet that follows its copy is played only by a jitter buffer that grows further.
+                if state.redundancy.is_on() && now >= sent.packet.stored.forwarded_at() + DISTANCE {
+                    return;
+                }
+            }
+            if state
+                .estimator
+                .as_ref()
+                .is_some_and(|one| !one.may_repair(now, kind))
+            {
                 return;
             }
-            let ring = |layer: u8, generation: u32| {
-                layers
-                    .get(usize::from(layer))
-                    .map(|layer| &layer.stream)
-                    .filter(|stream| stream.generation == generation)
-                    .map(|stream| &stream.ring)
-            };
             let wire = &mut Numbering::new(now, kind, &mut self.peers, wire);
-            let sent = subscription.retransmit(now, sequence, started_at, bitrate, ring, wire);
+            let sent = subscription.retransmit(now, &sent, started_at, wire);
             if kind == Kind::Video
                 && let Some(len) = sent
                 && let Some(estimator) = estimator_of(&mut self.peers, peer)
@@ -211,6 +240,9 @@ impl Router {
                 estimator.record_repair(now, len);
             }
         });
+        if let Some(((_, packets), state)) = run.zip(self.peers.get_mut(&peer)) {
+            state.redundancy.handle_run(now, packets);
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod cache;
 mod clients;
 mod detours;
 mod fan_out;
+mod loss;
 mod mute;
 mod publish;
 mod relay;

@@ -61,6 +61,8 @@ pub(super) struct Timers {
     nack: Option<Instant>,
     /// When subscribers that start from the key frame cache get their next packets.
     cache: Option<Instant>,
+    /// When the next delayed copies of audio are due.
+    pub(super) copies: Option<Instant>,
     level: Instant,
     allocation: Instant,
     quality: Instant,
@@ -75,6 +77,7 @@ impl Timers {
             tick: now,
             nack: None,
             cache: None,
+            copies: None,
             level: now,
             allocation: now,
             quality: now,
@@ -101,6 +104,7 @@ impl Timers {
             .nack
             .into_iter()
             .chain(self.cache)
+            .chain(self.copies)
             .fold(self.tick, Instant::min);
         if self.is_urgent {
             at.min(self.last + RUN_INTERVAL_MIN)
@@ -174,6 +178,9 @@ impl Router {
         }
         if self.timers.cache.take_if(|at| *at <= now).is_some() {
             self.send_cached(now, wire);
+        }
+        if self.timers.copies.is_some_and(|at| at <= now) {
+            self.send_copies(now, wire);
         }
         self.send_probes(now, wire);
         if self.timers.nack.is_some_and(|at| at <= now) {

@@ -109,16 +109,13 @@ impl Fixture {
 
     fn nack(&mut self, sequence: u16) {
         self.now += Duration::from_millis(500);
-        let ring = &self.stream.ring;
-        let started_at = self.now;
-        self.subscription.retransmit(
-            self.now,
-            sequence,
-            started_at,
-            Bitrate(1_000_000),
-            |_, _| Some(ring),
-            &mut self.wire,
-        );
+        if let Some(sent) = self
+            .subscription
+            .find_sent(sequence, self.now, |_| Some(&self.stream))
+        {
+            self.subscription
+                .retransmit(self.now, &sent, self.now, &mut self.wire);
+        }
     }
 
     fn sent(&self) -> Vec<(u8, u16, usize)> {

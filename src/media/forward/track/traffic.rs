@@ -54,6 +54,7 @@ impl Traffic {
         self.sent_packets += subscription.packets;
         self.sent_bytes += subscription.bytes;
         self.sent_retransmissions += subscription.cold.retransmissions.sent();
+        self.sent_audio_copies += subscription.cold.copies;
     }
 
     fn add_relay(&mut self, relay: &Outbound) {

@@ -687,6 +687,7 @@ impl Subscriber {
                 let block = ReportBlock {
                     ssrc: media,
                     highest_sequence: highest as u32,
+                    packets_lost: self.gaps() as i32,
                     last_report: last.map_or(0, |(_, info)| (info.ntp >> 16) as u32),
                     delay: last.map_or(0, |(at, _)| {
                         (crate::receive::report::to_ntp(now - *at) >> 16) as u32

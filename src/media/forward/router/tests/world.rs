@@ -103,6 +103,8 @@ pub(super) struct World {
     pub(super) relayed: (u64, u64),
     /// Partitioned node pairs, lower index first.
     pub(super) cut: BTreeSet<(usize, usize)>,
+    /// The peers whose RTP packets are lost, in both directions.
+    pub(super) outages: BTreeSet<PeerId>,
     /// If `Some`, collects a copy of each datagram sent between nodes.
     pub(super) tap: Option<Vec<Vec<u8>>>,
 }
@@ -153,6 +155,7 @@ impl World {
             node_network: PERFECT,
             relayed: (0, 0),
             cut: BTreeSet::new(),
+            outages: BTreeSet::new(),
             tap: None,
         };
         for node in 0..nodes {
@@ -229,6 +232,15 @@ impl World {
     }
 
     fn send(&mut self, to: To, bytes: Vec<u8>, network: Network) {
+        if let To::Router { peer, .. }
+        | To::Peer {
+            peer,
+            is_rtcp: false,
+        } = &to
+            && self.outages.contains(peer)
+        {
+            return;
+        }
         if self.rng.random_bool(network.loss) {
             return;
         }
