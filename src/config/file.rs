@@ -62,6 +62,7 @@ pub(crate) struct Rtc {
     pub(crate) data_channel_max_buffered_amount: usize,
     pub(crate) shards: Option<u16>,
     pub(crate) read_interval: Option<Period>,
+    pub(crate) audio_repair_wait: Option<Period>,
 }
 
 #[derive(Deserialize, Default)]

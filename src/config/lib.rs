@@ -171,6 +171,8 @@ pub struct Config {
     pub shards: Shards,
     /// Minimum time between two reads of a busy shard.
     pub read_interval: Duration,
+    /// How long a publisher's audio waits behind a lost packet.
+    pub audio_repair_wait: Duration,
     /// UDP media port of the first shard. Further shards use the following ports.
     pub udp_port: u16,
     /// Addresses that media listens on; at least one.
@@ -336,6 +338,16 @@ impl Config {
         room.apply(&mut cluster.limit);
         let secret =
             access::cluster_secret(file.cluster.secret, file.cluster.secret_file.as_deref())?;
+        let audio_repair_wait = file
+            .rtc
+            .audio_repair_wait
+            .map_or(Duration::ZERO, |period| period.0);
+        if audio_repair_wait > Duration::from_secs(1) {
+            return Err(ConfigError::value(
+                "rtc.audio_repair_wait",
+                "must be at most 1s",
+            ));
+        }
         let signal_interval = file.signal.ping_interval.unwrap_or(5);
         let signal_timeout = file.signal.ping_timeout.unwrap_or(15);
         if signal_interval == 0 || signal_timeout < signal_interval {
@@ -405,6 +417,7 @@ impl Config {
             prometheus_auth,
             shards,
             read_interval: shards::read_interval(file.rtc.read_interval)?,
+            audio_repair_wait,
             udp_port: udp.first,
             node_ips: file.rtc.node_ip.0,
             addresses,

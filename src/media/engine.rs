@@ -89,6 +89,8 @@ pub struct EngineConfig {
     pub rsa_bits_min: usize,
     /// Whether layers follow each subscriber's bandwidth.
     pub has_congestion_control: bool,
+    /// How long a publisher's audio waits behind a lost packet. Zero forwards each packet at once.
+    pub audio_repair_wait: Duration,
     /// Memory for the groups of pictures of sources that ignore key frame requests, in bytes.
     pub cache_bytes_max: usize,
     /// The shard's local ICE candidates, highest priority first.
@@ -135,6 +137,7 @@ impl EngineConfig {
             fresh_certificate: certificate.clone(),
             rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
             has_congestion_control: true,
+            audio_repair_wait: Duration::ZERO,
             cache_bytes_max: 1 << 30,
             certificate,
             candidates: candidates.into_iter().map(Candidate::Udp).collect(),
@@ -226,6 +229,7 @@ impl Engine {
                 counters_from: config.counters_from,
                 seed,
                 has_congestion_control: config.has_congestion_control,
+                audio_repair_wait: config.audio_repair_wait,
                 cache_bytes_max: config.cache_bytes_max,
             },
         );

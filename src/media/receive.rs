@@ -8,6 +8,7 @@ pub mod audio_level;
 pub mod demux;
 pub mod keyframe;
 pub mod nack;
+pub mod order;
 pub mod rates;
 pub mod report;
 pub mod ring;

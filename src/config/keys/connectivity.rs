@@ -82,6 +82,12 @@ pub(super) const KEYS: &[Key] = &[
         "STUN servers to name to clients. Clients reach a node without one. The ESP32 SDK gets the node itself if no STUN or TURN server is set.",
     )),
     node(
+        "rtc.audio_repair_wait",
+        "duration",
+        "0s",
+        "How long a publisher's audio waits for the retransmission of a lost packet, up to 1s. Try 150ms for agents that transcribe. It delays lossy publishers for all listeners. See docs/media.md.",
+    ),
+    node(
         "rtc.congestion_control.enabled",
         "true or false",
         "true",

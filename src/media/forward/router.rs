@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
 use flotilla_model::track::{Kind, Track as TrackInfo, TrackCodec};
@@ -72,6 +72,8 @@ pub struct RouterConfig {
     pub seed: [u8; 32],
     /// Whether layers follow each subscriber's bandwidth.
     pub has_congestion_control: bool,
+    /// How long a publisher's audio waits behind a lost packet. Zero forwards each packet at once.
+    pub audio_repair_wait: Duration,
     /// Memory for the groups of pictures of sources that ignore key frame requests, in bytes.
     pub cache_bytes_max: usize,
 }

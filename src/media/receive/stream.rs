@@ -12,6 +12,7 @@ use crate::codec::{Codec, Inspection, SpatialLayers, dependencies, inspect, red}
 use crate::discard::Discard;
 use crate::receive::keyframe::KeyFrameRequests;
 use crate::receive::nack::{NackGenerator, Origin, Reordering};
+use crate::receive::order::InOrder;
 use crate::receive::rates::RateMeter;
 use crate::receive::report::{Reception, SenderClock, to_ticks};
 use crate::receive::ring::{PAYLOAD_LEN_MAX, Ring, StoredPacket};
@@ -141,6 +142,8 @@ pub struct Stream {
     pub ring: Ring,
     /// Missing packets and their NACK schedule.
     pub nack: NackGenerator,
+    /// The packets that wait for a retransmission.
+    pub in_order: InOrder,
     /// Throttle and retry state for key frame requests.
     pub key_frames: KeyFrameRequests,
     /// Loss and jitter statistics for RTCP receiver reports.
@@ -192,6 +195,7 @@ impl Stream {
             generation: 0,
             ring: Ring::empty(),
             nack: NackGenerator::new(reordering),
+            in_order: InOrder::default(),
             key_frames: KeyFrameRequests::new(quality),
             reception: Reception::default(),
             clock: None,
@@ -260,6 +264,7 @@ impl Stream {
         self.expects_gap = false;
         self.nack.clear();
         self.ring.clear();
+        self.in_order = InOrder::default();
         self.dependencies = dependencies::Reader::default();
         self.generation = self.generation.wrapping_add(1);
     }

@@ -71,6 +71,7 @@ impl Media {
         engine.fresh_certificate = Arc::new(Certificate::generate()?);
         engine.rsa_bits_min = config.connectivity.dtls_rsa_min_bits;
         engine.has_congestion_control = config.connectivity.congestion_control.enabled;
+        engine.audio_repair_wait = config.audio_repair_wait;
         // The shards share the default budget.
         engine.cache_bytes_max /= sockets.len();
         engine.packets_per_second = config.limit.packets_per_second;

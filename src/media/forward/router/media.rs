@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_model::track::Kind;
+
 use crate::codec::{Codec, h264, opus, red};
 use crate::command::PeerId;
 use crate::discard::Discard;
@@ -280,8 +282,18 @@ impl Router {
         }
         let active = track.svc.as_ref().map(|svc| svc.active());
         let Some(parts) = track.split(layer_index, &accepted) else {
-            track.layers[layer_index].is_declared = true;
-            self.distribute(now, key, layer_index, &accepted, wire);
+            let layer = &mut track.layers[layer_index];
+            layer.is_declared = true;
+            let wait = self.config.audio_repair_wait;
+            let is_ordered =
+                !wait.is_zero() && track.kind == Kind::Audio && track.inbound.is_none();
+            // Only a NACK can fill the gap.
+            let deadline = if has_nack { now + wait } else { now };
+            if is_ordered && layer.stream.in_order.hold(accepted, deadline) {
+                self.release(now, key, wire);
+            } else {
+                self.distribute(now, key, layer_index, &accepted, wire);
+            }
             return Ok(accepted.round_trip);
         };
         for part in parts {
@@ -296,6 +308,21 @@ impl Router {
             self.timers.run_soon();
         }
         Ok(accepted.round_trip)
+    }
+
+    /// Distributes the packets of an audio track that no longer wait for an earlier one.
+    pub(super) fn release<W: Wire>(&mut self, now: Instant, key: usize, wire: &mut W) {
+        while let Some(track) = self.tracks.get_mut(key) {
+            let stream = &mut track.layers[0].stream;
+            let Some(accepted) = stream.in_order.poll(now) else {
+                self.timers
+                    .releases
+                    .extend(stream.in_order.deadline().map(|at| (at, key)));
+                return;
+            };
+            stream.ring.mark_forwarded(now, accepted.sequence, false);
+            self.distribute(now, key, 0, &accepted, wire);
+        }
     }
 
     /// Relays a packet that a layer has stored, and queues it for [`Router::forward`].

@@ -4,6 +4,7 @@
 //! Each periodic tick iterates over all tracks and peer connections. Packet loss, commands and
 //! requests can make the timers run before the next tick.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
@@ -63,6 +64,8 @@ pub(super) struct Timers {
     cache: Option<Instant>,
     /// When the next delayed copies of audio are due.
     pub(super) copies: Option<Instant>,
+    /// When a track stops waiting for a retransmission, with its index. Entries may be stale.
+    pub(super) releases: BTreeSet<(Instant, usize)>,
     level: Instant,
     allocation: Instant,
     quality: Instant,
@@ -78,6 +81,7 @@ impl Timers {
             nack: None,
             cache: None,
             copies: None,
+            releases: BTreeSet::new(),
             level: now,
             allocation: now,
             quality: now,
@@ -105,6 +109,7 @@ impl Timers {
             .into_iter()
             .chain(self.cache)
             .chain(self.copies)
+            .chain(self.releases.first().map(|(at, _)| *at))
             .fold(self.tick, Instant::min);
         if self.is_urgent {
             at.min(self.last + RUN_INTERVAL_MIN)
@@ -181,6 +186,12 @@ impl Router {
         }
         if self.timers.copies.is_some_and(|at| at <= now) {
             self.send_copies(now, wire);
+        }
+        while let Some(&(at, key)) = self.timers.releases.first()
+            && at <= now
+        {
+            self.timers.releases.pop_first();
+            self.release(now, key, wire);
         }
         self.send_probes(now, wire);
         if self.timers.nack.is_some_and(|at| at <= now) {

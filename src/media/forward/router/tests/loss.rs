@@ -2,6 +2,8 @@
 //!
 //! Every simulated subscriber also panics if two different packets share a sequence number.
 
+use std::time::Duration;
+
 use flotilla_model::track::Kind;
 
 use super::clients::{Publisher, Subscriber};
@@ -138,4 +140,45 @@ fn false_nacks_at_most_double_a_clients_audio() {
         let all = world.subscriber(LISTENER).arrived.len();
         assert!((first * 3 / 2..=first * 2).contains(&all), "{all} {first}");
     }
+}
+
+/// Returns whether the listener's packets, from the `first` on, came in the order of their timestamps.
+fn is_in_order(world: &World, first: usize) -> bool {
+    let arrived = &world.subscriber(LISTENER).arrived[first..];
+    arrived.is_sorted_by_key(|(_, timestamp)| timestamp.wrapping_sub(arrived[0].1))
+}
+
+#[test]
+fn audio_waits_behind_a_lost_packet_only_as_long_as_the_setting_says() {
+    for (wait_ms, is_ordered) in [(0, false), (60, false), (150, true)] {
+        let mut world = call(2, Publisher::audio(SPEAKER, "TR_a"), plain());
+        world.nodes[0].router.config.audio_repair_wait = Duration::from_millis(wait_ms);
+        world.run_ms(400);
+        let arrived = &world.subscriber(LISTENER).arrived;
+        assert!(
+            arrived
+                .windows(2)
+                .all(|pair| (pair[1].0 - pair[0].0).as_millis() <= 20)
+        );
+        outages(&mut world, SPEAKER, 80, 10);
+        world.run_ms(400);
+        assert_eq!(is_in_order(&world, 0), is_ordered, "{wait_ms}");
+        assert_eq!(world.subscriber(LISTENER).gaps(), 0);
+    }
+}
+
+#[test]
+fn waiting_audio_is_released_although_no_packet_follows() {
+    let mut world = voice(plain());
+    world.nodes[0].router.config.audio_repair_wait = Duration::from_millis(150);
+    world.outages.insert(PeerId(SPEAKER));
+    world.run_ms(80);
+    world.outages.clear();
+    world.run_ms(40);
+    world.outages.insert(PeerId(SPEAKER));
+    let sent = traffic(&world, 0).sent_packets;
+    world.run_ms(150);
+    assert_eq!(traffic(&world, 0).sent_packets, sent);
+    world.run_ms(40);
+    assert_eq!(traffic(&world, 0).sent_packets, sent + 2);
 }

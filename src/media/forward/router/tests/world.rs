@@ -133,6 +133,7 @@ pub(super) fn router(now: Instant, node: usize, boot: u64) -> Router {
             counters_from: elapsed,
             seed,
             has_congestion_control: true,
+            audio_repair_wait: Duration::ZERO,
             cache_bytes_max: 1 << 30,
         },
     )
