@@ -8,6 +8,7 @@
 //! key frames, and measures the link. Both nodes follow the routes in the replicated state, and
 //! keep no state for tracks without a route.
 
+pub mod fec;
 pub mod keys;
 pub mod link;
 pub mod message;

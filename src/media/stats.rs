@@ -45,6 +45,8 @@ pub struct Traffic {
     pub sent_bytes: u64,
     /// Packets retransmitted to subscribers.
     pub sent_retransmissions: u64,
+    /// Parity packets and repeated audio packets sent on lossy relay links.
+    pub relayed_redundant_packets: u64,
     /// Audio packets sent a second time to subscribers with bursty loss.
     pub sent_audio_copies: u64,
     /// Packets relayed to other nodes, excluding retransmissions.
@@ -61,6 +63,7 @@ impl std::ops::AddAssign for Traffic {
         self.sent_packets += other.sent_packets;
         self.sent_bytes += other.sent_bytes;
         self.sent_retransmissions += other.sent_retransmissions;
+        self.relayed_redundant_packets += other.relayed_redundant_packets;
         self.sent_audio_copies += other.sent_audio_copies;
         self.relayed_packets += other.relayed_packets;
         self.relayed_bytes += other.relayed_bytes;

@@ -34,6 +34,7 @@ pub mod cache;
 mod codecs;
 mod dynacast;
 mod liveness;
+mod outbound;
 mod selection;
 mod svc;
 mod traffic;
@@ -41,6 +42,7 @@ mod traffic;
 use dynacast::DesiredQuality;
 pub use flotilla_model::track::CodecRole;
 use liveness::Liveness;
+pub use outbound::{Outbound, media_head, xor_stored};
 
 /// Time after which a relay stops if the downstream node has not repeated its request for layers.
 pub const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -101,30 +103,6 @@ impl Layer {
             remote_generation: None,
         }
     }
-}
-
-/// State of a track's relay to a downstream node.
-pub struct Outbound {
-    /// The downstream node.
-    pub node: NodeId,
-    /// Bitmask of the simulcast layers that the downstream node requested.
-    pub layers: u8,
-    /// Highest quality that the downstream node needs of the primary and of the backup codec.
-    pub qualities: [Quality; 2],
-    /// Whether the downstream node reports [`Track::has_subscriber`].
-    pub has_subscriber: bool,
-    /// When the downstream node last requested layers of this track.
-    pub last_request: Option<Instant>,
-    /// When the next track status message to the downstream node is due.
-    pub status_at: Instant,
-    /// Packets relayed, excluding retransmissions.
-    pub packets: u64,
-    /// Payload bytes relayed, excluding retransmissions.
-    pub bytes: u64,
-    /// Retransmission rate limiter of each layer.
-    pub retransmissions: [Retransmissions; 2 * LAYERS_MAX],
-    /// Set for each layer whose cached packets the downstream node gets instead of live ones.
-    pub catch_up: [Option<cache::RelayCatchUp>; 2 * LAYERS_MAX],
 }
 
 /// The receiving end of a relay, through which a track arrives from another node.
@@ -772,79 +750,5 @@ pub fn quality_of(layer: usize) -> Quality {
         1 | 4 => Quality::Medium,
         2 | 5 => Quality::High,
         _ => Quality::Off,
-    }
-}
-
-impl Outbound {
-    /// Creates the state of a relay to `node`, which has not requested any layer yet.
-    #[must_use]
-    pub fn new(now: Instant, node: NodeId) -> Self {
-        Self {
-            node,
-            layers: 0,
-            qualities: [Quality::Off; 2],
-            has_subscriber: false,
-            last_request: None,
-            status_at: now,
-            packets: 0,
-            bytes: 0,
-            retransmissions: Default::default(),
-            catch_up: Default::default(),
-        }
-    }
-
-    /// Stops relaying until the downstream node sends another request.
-    pub fn stop(&mut self) {
-        self.layers = 0;
-        self.qualities = [Quality::Off; 2];
-        self.has_subscriber = false;
-        self.last_request = None;
-    }
-
-    fn send<W: Wire>(
-        &mut self,
-        track: TrackRef,
-        layer: usize,
-        stream: &Stream,
-        packet: &SharedPacket<'_>,
-        is_repair: bool,
-        context: &mut FanOutContext<'_, W>,
-    ) {
-        let Some(link) = context.links.get_mut(&self.node) else {
-            return;
-        };
-        let media = media_head(context.now, track, layer, stream, packet, is_repair);
-        link.send(context.wire, |buffer| {
-            write_media(buffer, &media, packet.payload)
-        });
-        self.packets += 1;
-        self.bytes += packet.payload.len() as u64;
-    }
-}
-
-/// Builds the relay header of a media packet. `is_repair` marks a packet that was retransmitted on
-/// any hop, so that receivers exclude it from jitter.
-#[must_use]
-pub fn media_head<'a>(
-    now: Instant,
-    track: TrackRef,
-    layer: usize,
-    stream: &Stream,
-    packet: &SharedPacket<'a>,
-    is_repair: bool,
-) -> Media<'a> {
-    Media {
-        track,
-        layer: layer as u8,
-        generation: stream.generation as u8,
-        codec: packet.stored.codec,
-        clock_rate: stream.clock_rate,
-        marker: packet.stored.marker,
-        is_repair,
-        extensions: packet.stored.extensions,
-        dependencies: packet.dependencies,
-        sequence: packet.stored.sequence as u32,
-        timestamp: packet.stored.timestamp,
-        age: now.saturating_duration_since(packet.stored.arrived),
     }
 }

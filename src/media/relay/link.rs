@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::{BootId, NodeId};
 
 use crate::discard::Discard;
+use crate::relay::fec::{LossMeter, Protection};
 use crate::relay::keys::{self, DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, TAG_LEN};
 use crate::relay::message;
 use crate::relay::transit::Detour;
@@ -70,6 +71,10 @@ pub struct Link {
     pub packets_sent: u64,
     /// Number of relay packets received on this link that passed authentication.
     pub packets_received: u64,
+    /// The loss of incoming packets.
+    pub loss: LossMeter,
+    /// The redundancy of outgoing media.
+    pub protection: Protection,
     sealing: DirectionKey,
     /// One key for each accepted secret.
     opening: Vec<DirectionKey>,
@@ -103,6 +108,8 @@ impl Link {
             detour: None,
             packets_sent: 0,
             packets_received: 0,
+            loss: LossMeter::default(),
+            protection: Protection::default(),
             sealing: DirectionKey::derive(&local.secrets.current, local.shard, local.end, remote),
             opening: (local.secrets.accepted())
                 .map(|secret| DirectionKey::derive(secret, local.shard, remote, local.end))
@@ -211,6 +218,7 @@ impl Link {
             return;
         }
         self.next_ping = now + PING_INTERVAL;
+        self.loss.sample(self.packets_received, self.packets_lost());
         let number = self.counter;
         self.ping = Some((number, now));
         self.send(wire, |buffer| message::write_ping(buffer, number));

@@ -12,6 +12,7 @@ use flotilla_model::unit::Bitrate;
 use crate::codec::Codec;
 use crate::discard::Discard;
 use crate::receive::rates::{Rate, Rates};
+use crate::relay::fec::Group;
 use crate::relay::proxy::{Direction, ProxyHeader};
 use crate::rtp::extension::ForwardedExtensions;
 
@@ -26,6 +27,8 @@ const CLIENT_DOWN: u8 = 8;
 const CLIENT_DONE: u8 = 9;
 const CLIENT_VIDEO: u8 = 10;
 const CLIENT_CONGESTED: u8 = 11;
+const REDUNDANT: u8 = 12;
+const PARITY: u8 = 13;
 
 const FLAG_MARKER: u8 = 1;
 const FLAG_REPAIR: u8 = 2;
@@ -74,6 +77,21 @@ pub struct Media<'a> {
     /// RTP timestamp.
     pub timestamp: u32,
     /// Time since the packet arrived at the publisher's node, including known inter-node delays.
+    pub age: Duration,
+}
+
+/// The header of a parity message, which recovers one lost packet of its group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Parity {
+    /// As [`Media::track`].
+    pub track: TrackRef,
+    /// As [`Media::layer`].
+    pub layer: u8,
+    /// As [`Media::generation`].
+    pub generation: u8,
+    /// The covered packets; at least one.
+    pub group: Group,
+    /// The [`Media::age`] of the newest of them.
     pub age: Duration,
 }
 
@@ -154,6 +172,10 @@ pub struct Clock {
 pub enum Message<'a> {
     /// The header and payload of a media packet.
     Media(Media<'a>, &'a [u8]),
+    /// A copy of the previous audio packet, and then the new one.
+    Redundant([(Media<'a>, &'a [u8]); 2]),
+    /// The header and the bytes of [`crate::relay::fec::Xor::parity`].
+    Parity(Parity, &'a [u8]),
     /// The layers that the remote node requests.
     LayerRequest(LayerRequests<'a>),
     /// A request to retransmit lost packets.
@@ -224,7 +246,24 @@ pub fn parse(plain: &[u8]) -> Result<Message<'_>, Discard> {
     let (&kind, body) = plain.split_first().ok_or(Discard::Truncated)?;
     let mut reader = Reader(body);
     match kind {
-        MEDIA => parse_media(reader),
+        MEDIA => parse_media(plain).map(|(media, payload)| Message::Media(media, payload)),
+        REDUNDANT => {
+            let len = reader.array().map(u16::from_be_bytes);
+            let (previous, new) = len
+                .and_then(|len| reader.0.split_at_checked(len.into()))
+                .ok_or(Discard::Truncated)?;
+            Ok(Message::Redundant([
+                parse_media(previous)?,
+                parse_media(new)?,
+            ]))
+        }
+        PARITY => match parse_parity(&mut reader) {
+            None => Err(Discard::Truncated),
+            Some(parity) if parity.group.mask == 0 || reader.0.is_empty() => {
+                Err(Discard::Malformed)
+            }
+            Some(parity) => Ok(Message::Parity(parity, reader.0)),
+        },
         LAYER_REQUEST => Ok(Message::LayerRequest(LayerRequests(body))),
         NACK => {
             let track = reader.track().ok_or(Discard::Truncated)?;
@@ -249,7 +288,25 @@ pub fn parse(plain: &[u8]) -> Result<Message<'_>, Discard> {
     }
 }
 
-fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
+fn parse_parity(reader: &mut Reader<'_>) -> Option<Parity> {
+    Some(Parity {
+        track: reader.track()?,
+        layer: reader.byte()?,
+        generation: reader.byte()?,
+        group: Group {
+            first: reader.u32()?,
+            mask: reader.u32()?,
+        },
+        age: Duration::from_micros(reader.u32()?.into()),
+    })
+}
+
+/// Parses the output of [`write_media`].
+///
+/// # Errors
+/// `Truncated` or `Malformed`.
+pub fn parse_media(message: &[u8]) -> Result<(Media<'_>, &[u8]), Discard> {
+    let mut reader = Reader(message.strip_prefix(&[MEDIA]).ok_or(Discard::Malformed)?);
     let mut head = || {
         let track = reader.track()?;
         let [layer, generation, codec, clock, flags] = reader.array()?;
@@ -279,7 +336,7 @@ fn parse_media(mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
     if media.clock_rate == 0 {
         return Err(Discard::Malformed);
     }
-    Ok(Message::Media(media, reader.0))
+    Ok((media, reader.0))
 }
 
 fn parse_proxied(direction: Direction, mut reader: Reader<'_>) -> Result<Message<'_>, Discard> {
@@ -357,6 +414,34 @@ pub fn write_media(buffer: &mut [u8], media: &Media<'_>, payload: &[u8]) -> usiz
         writer.put(media.dependencies);
     }
     writer.put(payload);
+    writer.finish()
+}
+
+/// Writes a [`Message::Redundant`]; returns its length, 0 if it does not fit.
+pub fn write_redundant(buffer: &mut [u8], [previous, new]: [(Media<'_>, &[u8]); 2]) -> usize {
+    let Some((head, rest)) = buffer.split_first_chunk_mut() else {
+        return 0;
+    };
+    let first = write_media(rest, &previous.0, previous.1);
+    let second = write_media(&mut rest[first..], &new.0, new.1);
+    let [high, low] = (first as u16).to_be_bytes();
+    *head = [REDUNDANT, high, low];
+    if first == 0 || second == 0 {
+        0
+    } else {
+        head.len() + first + second
+    }
+}
+
+/// Writes a [`Message::Parity`]; returns its length, 0 if it does not fit.
+pub fn write_parity(buffer: &mut [u8], parity: &Parity, bytes: &[u8]) -> usize {
+    let mut writer = Writer::new(buffer, PARITY);
+    writer.track(parity.track);
+    writer.put(&[parity.layer, parity.generation]);
+    writer.put(&parity.group.first.to_be_bytes());
+    writer.put(&parity.group.mask.to_be_bytes());
+    writer.put(&micros(parity.age));
+    writer.put(bytes);
     writer.finish()
 }
 

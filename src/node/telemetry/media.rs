@@ -113,6 +113,11 @@ const COUNTERS: &[Definition<u64>] = &[
         |stats| stats.router.traffic.sent_retransmissions,
     ),
     (
+        "flotilla_media_relayed_redundant_packets_total",
+        "Parity packets and repeated audio packets sent on lossy relay links",
+        |stats| stats.router.traffic.relayed_redundant_packets,
+    ),
+    (
         "flotilla_media_sent_audio_copies_total",
         "Audio packets sent a second time to subscribers with bursty loss",
         |stats| stats.router.traffic.sent_audio_copies,

@@ -1,5 +1,6 @@
 //! Fuzzes the relay protocol between media engines, with plaintext messages and encrypted packets.
 
+use flotilla_media::relay::fec::Xor;
 use flotilla_media::relay::keys::{DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, head};
 use flotilla_media::relay::message::{self, Message};
 use flotilla_model::id::{BootId, NodeId};
@@ -18,6 +19,16 @@ pub(crate) fn plain(bytes: &[u8]) {
                 return;
             }
             message::write_media(&mut buffer, &media, payload)
+        }
+        Message::Redundant(_) | Message::Parity(..) if bytes.len() > 3000 => return,
+        Message::Redundant(packets) => message::write_redundant(&mut buffer, packets),
+        Message::Parity(parity, sum) => {
+            let mut xor = Xor::default();
+            for known in parity.group.sequences().skip(1) {
+                xor.add(|buffer| message::write_ping(buffer, known.into()));
+            }
+            let _ = xor.recover(sum).and_then(message::parse_media);
+            message::write_parity(&mut buffer, &parity, sum)
         }
         Message::LayerRequest(wants) => {
             let wants: Vec<_> = wants.take(64).collect();

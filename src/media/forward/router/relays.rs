@@ -14,14 +14,14 @@ use crate::forward::rewrite::SharedPacket;
 use crate::forward::router::{Router, describe};
 use crate::forward::select::choose;
 use crate::forward::track::cache::RelayCatchUp;
-use crate::forward::track::{REORDER_RELAY, Track, media_head, quality_of};
+use crate::forward::track::{REORDER_RELAY, Track, media_head, quality_of, xor_stored};
 use crate::receive::nack::Origin;
 use crate::receive::report::SenderClock;
-use crate::receive::stream::{Arrival, SequenceNumber};
+use crate::receive::stream::{Arrival, SequenceNumber, Stream};
 use crate::relay::keys;
 use crate::relay::message::{
     self, KEY_FRAME_URGENT, LAYERS_PAUSED, LAYERS_UNSUBSCRIBED, LayerRequest, Media, Message,
-    Sequences, Status, TrackRef, write_media, write_pong,
+    Parity, Sequences, Status, TrackRef, write_media, write_pong,
 };
 use crate::relay::proxy::HEAD_LEN;
 use crate::relay::transit;
@@ -50,7 +50,21 @@ impl Router {
             Message::Media(media, payload) => {
                 self.receive_relayed(now, node, &media, payload, wire)
             }
+            Message::Redundant([(previous, copy), (media, payload)]) => {
+                let stream =
+                    self.relayed_stream(node, previous.track, previous.layer, previous.generation)?;
+                if stream.is_some_and(|stream| stream.is_missing(previous.sequence as u16)) {
+                    // The new packet is valid even if the copy is not.
+                    let _ = self.receive_relayed(now, node, &previous, copy, wire);
+                }
+                self.receive_relayed(now, node, &media, payload, wire)
+            }
+            Message::Parity(parity, bytes) => self.recover(now, node, &parity, bytes, wire),
             Message::LayerRequest(wants) => {
+                if let Some(want) = wants.last() {
+                    link.protection
+                        .handle_report(now, want.fraction_lost, link.measured_rtt());
+                }
                 for want in wants {
                     self.handle_layer_request(now, node, &want);
                 }
@@ -98,6 +112,62 @@ impl Router {
             track.restart_relay(reference.epoch);
         }
         Ok(key)
+    }
+
+    /// Returns the stream to which redundancy applies, unless it has yet to start or to continue.
+    fn relayed_stream(
+        &mut self,
+        node: NodeId,
+        track: TrackRef,
+        layer: u8,
+        generation: u8,
+    ) -> Result<Option<&Stream>, Discard> {
+        let key = self.expected_track(node, track)?;
+        let layer = self.tracks[key]
+            .layers
+            .get(usize::from(layer))
+            .ok_or(Discard::UnknownStream)?;
+        let is_current = layer.remote_generation == Some(generation) && !layer.stream.expects_gap;
+        Ok(is_current.then_some(&layer.stream))
+    }
+
+    /// Recovers a packet from parity, if it is the only one that its group lacks.
+    fn recover<W: Wire>(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        parity: &Parity,
+        bytes: &[u8],
+        wire: &mut W,
+    ) -> Result<(), Discard> {
+        let Some(stream) =
+            self.relayed_stream(node, parity.track, parity.layer, parity.generation)?
+        else {
+            return Ok(());
+        };
+        // Parity covers no padding. Here an empty packet is one that arrived during a mute.
+        let has = |low: &u32| {
+            let stored = stream
+                .highest()
+                .and_then(|highest| stream.ring.find(extend_32(highest, *low)));
+            stored.is_some_and(|stored| !stored.is_padding())
+        };
+        let mut lacking = parity.group.sequences().filter(|low| !has(low));
+        let sequence = match (lacking.next(), lacking.next()) {
+            (Some(only), None) if stream.is_missing(only as u16) => only,
+            _ => return Ok(()),
+        };
+        drop(lacking);
+        let mut xor = xor_stored(now, parity, stream);
+        let (mut media, payload) = message::parse_media(xor.recover(bytes)?)?;
+        if (media.track, media.layer, media.generation, media.sequence)
+            != (parity.track, parity.layer, parity.generation, sequence)
+        {
+            return Err(Discard::Malformed);
+        }
+        media.is_repair = true;
+        media.age = parity.age;
+        self.receive_relayed(now, node, &media, payload, wire)
     }
 
     fn receive_relayed<W: Wire>(

@@ -467,7 +467,8 @@ impl Router {
             let mut wants = [EMPTY_LAYER_REQUEST; LAYER_REQUESTS_MAX];
             let mut count = 0;
             for (_, track) in &mut self.tracks {
-                let Some(want) = poll_layer_request(now, *node, track) else {
+                let Some(want) = poll_layer_request(now, *node, track, link.loss.fraction_lost())
+                else {
                     continue;
                 };
                 wants[count] = want;
@@ -563,7 +564,12 @@ const EMPTY_LAYER_REQUEST: LayerRequest = LayerRequest {
 
 /// Returns a layer request for the upstream `node`, if one is due. The request lists the simulcast
 /// layers that this node needs.
-fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<LayerRequest> {
+fn poll_layer_request(
+    now: Instant,
+    node: NodeId,
+    track: &mut Track,
+    fraction_lost: u8,
+) -> Option<LayerRequest> {
     if track.source != TrackSource::Relay(node) {
         return None;
     }
@@ -630,15 +636,7 @@ fn poll_layer_request(now: Instant, node: NodeId, track: &mut Track) -> Option<L
             LAYER_REQUEST_INTERVAL
         };
     inbound.requested = layers;
-    let mut fraction_lost = 0;
-    for layer in &mut track.layers {
-        let lost = if is_periodic {
-            layer.stream.reception.take_block(now, 0).fraction_lost
-        } else {
-            0
-        };
-        fraction_lost = fraction_lost.max(lost);
-    }
+
     let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
     Some(LayerRequest {
         track: track.reference,

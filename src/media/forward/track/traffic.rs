@@ -60,5 +60,6 @@ impl Traffic {
     fn add_relay(&mut self, relay: &Outbound) {
         self.relayed_packets += relay.packets;
         self.relayed_bytes += relay.bytes;
+        self.relayed_redundant_packets += relay.redundant_packets;
     }
 }

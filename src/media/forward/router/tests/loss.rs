@@ -7,8 +7,11 @@ use std::time::Duration;
 use flotilla_model::track::Kind;
 
 use super::clients::{Publisher, Subscriber};
-use super::world::{Network, PERFECT, World};
+use super::world::{Network, Node, PERFECT, World};
 use crate::command::PeerId;
+use crate::discard::Discard;
+use crate::relay::fec::Group;
+use crate::relay::message::{Parity, write_parity};
 use crate::stats::Traffic;
 
 const SPEAKER: u64 = 1;
@@ -181,4 +184,73 @@ fn waiting_audio_is_released_although_no_packet_follows() {
     assert_eq!(traffic(&world, 0).sent_packets, sent);
     world.run_ms(40);
     assert_eq!(traffic(&world, 0).sent_packets, sent + 2);
+}
+
+#[test]
+fn long_relays_carry_redundancy_only_while_they_lose_packets() {
+    let viewer = Subscriber::new(LISTENER, "TR_a", Kind::Video, true);
+    for (publisher, listener) in [
+        (Publisher::audio(SPEAKER, "TR_a"), plain()),
+        (Publisher::video(SPEAKER, "TR_a", true), viewer),
+    ] {
+        let mut world = call(3, publisher, listener);
+        assert_eq!(traffic(&world, 0).relayed_redundant_packets, 0);
+        world.node_network.loss = 0.02;
+        world.run_ms(5_000);
+        let counts = |world: &World| {
+            let (_, track) = world.nodes[2].router.tracks.iter().next().expect("relayed");
+            let nacked: u64 = track
+                .layers
+                .iter()
+                .map(|one| one.stream.nack.requested())
+                .sum();
+            (nacked, track.traffic().received_packets)
+        };
+        let before = counts(&world);
+        world.run_ms(20_000);
+        let after = counts(&world);
+        // Without redundancy, the two hops lose 4 %.
+        assert!(
+            (after.0 - before.0) * 100 < after.1 - before.1,
+            "{before:?} {after:?}"
+        );
+
+        world.node_network.loss = 0.0;
+        world.run_ms(20_000);
+        world.subscriber(LISTENER).assert_decodable();
+        let redundant = traffic(&world, 0).relayed_redundant_packets;
+        world.run_ms(1_000);
+        assert_eq!(traffic(&world, 0).relayed_redundant_packets, redundant);
+    }
+}
+
+#[test]
+fn malformed_parity_is_counted_and_recovers_nothing() {
+    let viewer = Subscriber::new(LISTENER, "TR_a", Kind::Video, true);
+    let mut world = call(2, Publisher::single(SPEAKER, "TR_a"), viewer);
+    let Node { router, wire, .. } = &mut world.nodes[0];
+    let (_, track) = router.tracks.iter().next().expect("published");
+    let layer = track.live_layers().trailing_zeros() as u8;
+    let stream = &track.layers[usize::from(layer)].stream;
+    let link = router.links.values_mut().next().expect("linked");
+    for (mask, bytes) in [
+        (0, &[0; 9][..]),
+        (1, &[]),
+        (1, &[0, 9, 1]),
+        (1, &[0, 1, 5]),
+        (3, &[1; 9]),
+    ] {
+        let first = stream.highest().expect("started") as u32 + u32::from(mask == 1);
+        let parity = Parity {
+            track: track.reference,
+            layer,
+            generation: stream.generation as u8,
+            group: Group { first, mask },
+            age: Duration::ZERO,
+        };
+        link.send(wire, |buffer| write_parity(buffer, &parity, bytes));
+    }
+    world.run_ms(500);
+    assert_eq!(world.nodes[1].router.discards.get(Discard::Malformed), 5);
+    world.subscriber(LISTENER).assert_decodable();
 }
