@@ -5,10 +5,15 @@ import fs from 'node:fs';
 import { createRequire } from 'node:module';
 
 import { CODECS, camera, microphone } from './devices.mjs';
+import { listenerOpener } from './listeners.mjs';
 import { temporary } from './processes.mjs';
 import { credentials } from './servers.mjs';
 
 const requireFromInterop = createRequire(new URL('../interop/js/package.json', import.meta.url));
+
+const E2EE_KEY = 'a key that no node has';
+const SDK = new URL('../interop/js/node_modules/livekit-client/dist/', import.meta.url);
+const E2EE_WORKER = new URL('livekit-client.e2ee.worker.js', SDK);
 
 const FLAGS = [
   '--disable-gpu',
@@ -23,45 +28,63 @@ const FLAGS = [
   '--force-fieldtrials=WebRTC-LegacySimulcastLayerLimit/Disabled/',
 ];
 
-/** Returns the browsers by role. */
+/** Returns for each role a function that opens a page. */
 export async function startBrowsers(network, options) {
   const { chromium } = requireFromInterop('playwright-core');
   fs.writeFileSync(`${temporary}/camera.y4m`, camera(CODECS[options.codec].width));
   fs.writeFileSync(`${temporary}/microphone.wav`, microphone());
-  const launch = (role) => chromium.launch({ executablePath: network.launcher(role, options.chromium), args: FLAGS });
+  const launch = async (role) => {
+    if (role === 'viewer' && options.listener !== 'chromium') return listenerOpener(network, options);
+    const browser = await chromium.launch({ executablePath: network.launcher(role, options.chromium), args: FLAGS });
+    return () => openPage(browser);
+  };
   const [publisher, viewer] = await Promise.all([launch('publisher'), launch('viewer')]);
   return { publisher, viewer };
+}
+
+async function openPage(browser) {
+  const page = await browser.newPage({ viewport: { width: 100, height: 100 } });
+  await page.goto(new URL('page.html', import.meta.url).href);
+  return {
+    call: (...call) => page.evaluate(([name, ...args]) => window[name](...args), call),
+    close: () => page.close(),
+  };
 }
 
 /** One participant. Its methods call the functions of page.html. */
 export class Client {
   #page;
+  #encryption;
 
-  static async open(browser) {
+  static async open(opener, { e2ee }) {
     const client = new Client();
-    client.#page = await browser.newPage({ viewport: { width: 100, height: 100 } });
-    await client.#page.goto(new URL('page.html', import.meta.url).href);
+    client.#page = await opener();
+    if (e2ee) client.#encryption = { key: E2EE_KEY, workerSource: fs.readFileSync(E2EE_WORKER, 'utf8') };
     return client;
   }
 
-  join(server, room, identity) {
-    return this.#page.evaluate((access) => join(access), credentials(server, room, identity));
+  join(host, room, identity) {
+    return this.#page.call('join', credentials(host, room, identity), this.#encryption);
   }
 
-  publish(tracks, codec) {
-    return this.#page.evaluate((args) => publish(...args), [tracks, codec]);
+  publish(tracks, codec, audioOptions) {
+    return this.#page.call('publish', tracks, codec, audioOptions);
+  }
+
+  startPauses() {
+    return this.#page.call('startPauses');
   }
 
   stats() {
-    return this.#page.evaluate(() => stats());
+    return this.#page.call('stats');
   }
 
   observations() {
-    return this.#page.evaluate(() => ({ frames: decodedFrames, events }));
+    return this.#page.call('observations');
   }
 
   async close() {
-    await this.#page.evaluate(() => room.disconnect());
+    await this.#page.call('leave');
     await this.#page.close();
   }
 }

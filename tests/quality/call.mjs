@@ -7,6 +7,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Client } from './browsers.mjs';
 import { CELLS } from './cells.mjs';
 import { CODECS } from './devices.mjs';
+import { RELAYED_ROUTE, directRoute } from './network.mjs';
 import { readEstimates } from './servers.mjs';
 
 // Time between the viewer's join and the first sample.
@@ -30,16 +31,17 @@ export async function measure(setup, cell, servers) {
 class Call {
   constructor({ network, browsers, options }, cell, server) {
     Object.assign(this, { network, browsers, options, cell, server });
+    this.route = CELLS[cell].relayed ? RELAYED_ROUTE : directRoute(server);
     this.room = `${cell}-${Date.now()}`;
   }
 
   /** Returns when each video track sends its top layer at the full bitrate. */
   async startPublisher() {
-    const { tracks = 1 } = CELLS[this.cell];
-    this.viewer = await Client.open(this.browsers.viewer);
-    this.publisher = await Client.open(this.browsers.publisher);
-    await this.publisher.join(this.server, this.room, 'publisher');
-    await this.publisher.publish(tracks, this.options.codec);
+    const { tracks = 1, microphone } = CELLS[this.cell];
+    this.viewer = await Client.open(this.browsers.viewer, this.options);
+    this.publisher = await Client.open(this.browsers.publisher, this.options);
+    await this.publisher.join(this.route.publisher, this.room, 'publisher');
+    await this.publisher.publish(tracks, this.options.codec, microphone);
     const { fullBps } = CODECS[this.options.codec];
     const isAtFullRate = (stream) => stream.frameHeight === 720 && stream.targetBitrate > fullBps;
     for (const deadline = Date.now() + RAMP_UP_MS_MAX; Date.now() < deadline; await sleep(200)) {
@@ -52,25 +54,26 @@ class Call {
   /** Joins on the links that the cell has at second 0. */
   async startViewer() {
     for (const [second, change] of CELLS[this.cell].changes) {
-      if (second === 0) this.network.shape(this.server, change);
+      if (second === 0) this.network.shape(this.route, change);
     }
-    await this.viewer.join(this.server, this.room, 'viewer');
+    await this.viewer.join(this.route.viewer, this.room, 'viewer');
   }
 
   /** Runs the cell from the Unix time `start`, and returns the run. */
   async record(start) {
-    const { cell, server, options } = this;
+    const { cell, server, route, options } = this;
+    if (CELLS[cell].pauses) await this.publisher.startPauses();
     const idleBeforeMs = idleMs();
     const [lag, samples] = await Promise.all([this.#changeLinks(start), this.#sampleEachSecond(start)]);
     const observations = await this.viewer.observations();
     const cpu = 100 - (100 * (idleMs() - idleBeforeMs)) / (1000 * CELLS[cell].seconds);
-    const ofServer =
-      server === 'flotilla' ? { estimates: readEstimates(start, options) } : { sendSide: options.sendSide };
-    return { cell, server, start, lag, cpu, samples, ...observations, ...ofServer };
+    const { listener, e2ee, sendSide } = options;
+    const ofServer = server === 'flotilla' ? { estimates: readEstimates(route.viewer, start, options) } : { sendSide };
+    return { cell, server, listener, e2ee, start, lag, cpu, samples, ...observations, ...ofServer };
   }
 
   async end() {
-    this.network.reset(this.server);
+    this.network.reset(this.route);
     await Promise.all([this.viewer.close(), this.publisher.close()]);
   }
 
@@ -79,7 +82,7 @@ class Call {
     let lagMs = 0;
     for (const [second, change] of CELLS[this.cell].changes) {
       await sleepUntil(start + 1000 * second);
-      this.network.shape(this.server, change);
+      this.network.shape(this.route, change);
       lagMs = Math.max(lagMs, Date.now() - start - 1000 * second);
     }
     return lagMs;
@@ -89,13 +92,14 @@ class Call {
     const samples = [];
     for (let second = 0; second <= CELLS[this.cell].seconds; second++) {
       await sleepUntil(start + 1000 * second);
-      const [down, uplink, received, sent] = await Promise.all([
-        this.network.counters(this.server, 'down'),
-        this.network.counters(this.server, 'publisher'),
+      const [down, uplink, relay, received, sent] = await Promise.all([
+        this.network.counters(this.route, 'down'),
+        this.network.counters(this.route, 'publisher'),
+        CELLS[this.cell].relayed ? this.network.counters(this.route, 'relay') : undefined,
         this.viewer.stats(),
         second % PUBLISHER_SAMPLE_SECONDS === 0 ? this.publisher.stats() : undefined,
       ]);
-      samples.push({ down, uplink, received, sent });
+      samples.push({ down, uplink, relay, received, sent });
     }
     return samples;
   }

@@ -15,13 +15,19 @@ const COLUMNS = [
   { figure: 'statsFrozen', title: 'getStats s', digits: 1 },
   { figure: 'blank', title: 'no frame s', digits: 1 },
   { figure: 'height', title: 'height', digits: 0 },
-  { figure: 'fps', title: 'fps', digits: 1 },
+  { figure: 'fps', title: 'decoded fps', digits: 1 },
+  { figure: 'shown', title: 'shown fps', digits: 1 },
+  { figure: 'stalled', title: 'stalled %', digits: 1 },
   { figure: 'concealed', title: 'concealed %', digits: 1 },
   { figure: 'videoBuffer', title: 'video jb ms', digits: 0 },
   { figure: 'audioBuffer', title: 'audio jb ms', digits: 0 },
   { figure: 'queue', title: 'queue ms', digits: 0 },
   { figure: 'offered', title: 'offered kbit/s', digits: 0 },
+  { figure: 'received', title: 'received kbit/s', digits: 0 },
+  { figure: 'relayed', title: 'relay kbit/s', digits: 0 },
+  { figure: 'keyFrames', title: 'key frames', digits: 0 },
   { figure: 'keyFrameRequests', title: 'PLIs', digits: 0 },
+  { figure: 'allKeyFrameRequests', title: 'all PLIs', digits: 0 },
   { figure: 'cpu', title: 'cpu %', digits: 0 },
   { figure: 'camera', title: 'camera fps', digits: 0 },
 ];
@@ -37,7 +43,7 @@ export function compare(runs) {
   const hasOneServer = new Set(runs.map((run) => run.server)).size === 1;
   const { status, details } = hasOneServer
     ? { status: 'NO COMPARISON', details: ['one server only'] }
-    : decide(cells, runs.length > 0 && !starved.length);
+    : decide(cells.filter((cell) => !CELLS[cell.name].relayed), runs.length > 0 && !starved.length);
   if (starved.length) details.push(`short of CPU: ${starved.map((cell) => cell.name)}`);
   return { table: table(cells), summary: `${status}: ${details.join('; ')}`, exitCode: EXIT_CODES[status] };
 }
@@ -58,10 +64,12 @@ function table(cells) {
 }
 
 function row(means) {
+  // A figure that does not apply to the cell is NaN.
+  const fixed = (value, digits) => (Number.isNaN(value) ? '-' : value.toFixed(digits));
   const byRound = (text) => means.rounds.map(text).join(' ');
   return [
-    ...COLUMNS.map(({ figure, digits }) => means[figure].toFixed(digits)),
-    byRound((round) => round.frozen.toFixed(1)),
+    ...COLUMNS.map(({ figure, digits }) => fixed(means[figure], digits)),
+    byRound((round) => fixed(round.frozen, 1)),
     byRound((round) => round.adapt),
     byRound((round) => round.recover),
   ];
@@ -100,7 +108,7 @@ function clearlyWorse({ name, flotilla, livekit }) {
   const video = {
     frozen: flotilla.frozen > 1.3 * livekit.frozen + 2,
     height: flotilla.height < 0.75 * livekit.height,
-    fps: flotilla.fps < 0.7 * livekit.fps,
+    shown: flotilla.shown < 0.7 * livekit.shown,
   };
   const isWorse = {
     ...(CELLS[name].audioOnly ? {} : video),

@@ -61,9 +61,9 @@ function wavHeader(dataBytes) {
 }
 
 /** Returns a Lehmer generator of numbers between 0 and 1. */
-function seededRandom() {
+export function seededRandom(seed = 1) {
   const modulus = 2147483647;
-  let state = 1;
+  let state = seed;
   return () => {
     state = (state * 48271) % modulus;
     return state / modulus;

@@ -5,6 +5,9 @@ import { CELLS } from './cells.mjs';
 
 // A frame that is shown for longer than this is a freeze.
 const FREEZE_SECONDS = 0.3;
+// A frame that is shown for longer than this is a stall.
+const STALL_SECONDS = 0.1;
+const SCREEN_HZ = 60;
 // A viewer has adapted after this time without a freeze.
 const ADAPTED_SECONDS = 5;
 // A viewer has recovered after this time at the top layer without a freeze.
@@ -24,6 +27,8 @@ export function figures(run) {
     ...all,
     queue: mean(links.map((sample) => sample.down.queue + sample.uplink.queue)),
     offered: mean(links.map((sample) => sample.down.offered)),
+    received: mean(links.map((sample) => sample.down.passed)),
+    relayed: mean(links.map((sample) => sample.relay?.offered)),
     cpu: run.cpu,
     shortOfCpu: all.camera < 27 || run.lag > 100 || links.some((sample) => sample.down.late > 200),
   };
@@ -64,7 +69,12 @@ function frameFigures(run, tracks) {
   const frozen = tracks.flat().filter((interval) => interval.frozen);
   const moving = tracks.flat().filter((interval) => !interval.frozen);
   const blankSeconds = (intervals) => range(0, seconds).filter((second) => !decodedIn(intervals, second).length);
+  const stalls = tracks.flat().map(({ from, to }) => to - from).filter((length) => length > STALL_SECONDS);
+  // Of the frames that are decoded between two refreshes of the screen, only one is shown.
+  const refreshes = (intervals) => new Set(intervals.slice(1).map(({ from }) => Math.floor(from * SCREEN_HZ))).size;
   return {
+    shown: mean(tracks.map(refreshes)) / seconds,
+    stalled: (100 * sum(stalls)) / seconds / tracks.length,
     frozen: sum(frozen.map(({ from, to }) => to - from)) / tracks.length,
     blank: mean(tracks.map((intervals) => blankSeconds(intervals).length)),
     height: sum(moving.map(({ from, to, height }) => height * (to - from))) / seconds / tracks.length,
@@ -76,15 +86,19 @@ function statsFigures({ cell, samples }) {
   const video = (field) => growth(samples, { direction: 'received', kind: 'video', field });
   const audio = (field) => growth(samples, { direction: 'received', kind: 'audio', field });
   const sent = (field) => growth(samples, { direction: 'sent', kind: 'video', field });
-  const bufferMs = (counter) => (1000 * counter('jitterBufferDelay')) / counter('jitterBufferEmittedCount') || 0;
+  // An empty first sample makes each counter start at 0.
+  const sinceJoin = (direction, field) => growth([{}, ...samples], { direction, kind: 'video', field });
+  const bufferMs = (counter) => (1000 * counter('jitterBufferDelay')) / counter('jitterBufferEmittedCount');
   const audioSamples = audio('totalSamplesReceived');
   return {
     statsFrozen: (video('totalFreezesDuration') + video('totalPausesDuration')) / tracks,
     fps: video('framesDecoded') / seconds / tracks,
     concealed: audioSamples ? (100 * audio('concealedSamples')) / audioSamples : 100,
-    videoBuffer: bufferMs(video),
-    audioBuffer: bufferMs(audio),
+    videoBuffer: tracks ? bufferMs(video) || 0 : NaN,
+    audioBuffer: bufferMs(audio) || 0,
+    keyFrames: sinceJoin('received', 'keyFramesDecoded') / tracks,
     keyFrameRequests: sent('pliCount') / tracks,
+    allKeyFrameRequests: sinceJoin('sent', 'pliCount') / tracks,
     // Each layer reports the frames of the same camera.
     camera: sent('captured') / seconds / tracks / LAYERS,
   };

@@ -1,4 +1,4 @@
-// Controls shaper.c, which connects four hosts: the two servers, a browser that publishes and a browser that views.
+// Controls shaper.c, which connects six hosts: the two servers, two more nodes of Flotilla, a publisher and a viewer.
 // Each server has its own links to the browsers, so the servers never share a link's capacity.
 
 import { execFileSync } from 'node:child_process';
@@ -6,12 +6,16 @@ import fs from 'node:fs';
 import readline from 'node:readline';
 import { fileURLToPath } from 'node:url';
 
-import { CLEAN } from './cells.mjs';
+import { CLEAN, betweenRegions } from './cells.mjs';
 import { startProcess, temporary } from './processes.mjs';
 
-const HOSTS = { flotilla: 1, livekit: 2, publisher: 3, viewer: 4 };
+const HOSTS = { flotilla: 1, livekit: 2, publisher: 3, viewer: 4, origin: 5, edge: 6 };
 
 export const address = (host) => `10.77.0.${HOSTS[host]}`;
+
+/** A route names the host at which each client joins. This one has a node of Flotilla in each of two regions. */
+export const RELAYED_ROUTE = { publisher: 'origin', viewer: 'edge' };
+export const directRoute = (server) => ({ publisher: server, viewer: server });
 
 export class Network {
   #shaper;
@@ -45,22 +49,23 @@ export class Network {
     execFileSync('nsenter', [this.#namespace(host), ...command], { stdio: 'pipe', timeout: 30_000 });
   }
 
-  /** Applies a change of a cell to the links of `server`. */
-  shape(server, change) {
+  /** Applies a change of a cell to the links of `route`. */
+  shape(route, change) {
     for (const [side, link] of Object.entries(change)) {
       const { kbit, queue, delay, loss, jitter, burst } = { ...CLEAN, ...link };
-      this.#shaper.stdin.write(`set ${ends(server, side)} ${kbit} ${queue} ${delay} ${loss} ${jitter} ${burst}\n`);
+      this.#shaper.stdin.write(`set ${ends(route, side)} ${kbit} ${queue} ${delay} ${loss} ${jitter} ${burst}\n`);
     }
   }
 
-  /** Makes all links of `server` clean. */
-  reset(server) {
-    this.shape(server, { down: {}, up: {}, publisher: {}, feedback: {} });
+  /** Makes all links of `route` clean. */
+  reset(route) {
+    this.shape(route, { down: {}, up: {}, publisher: {}, feedback: {} });
+    if (route === RELAYED_ROUTE) this.shape(route, betweenRegions(0));
   }
 
   /** Returns a link's counters since the last call: `offered` and `passed` in kbit, `queue` and `late` in ms. */
-  async counters(server, side) {
-    this.#shaper.stdin.write(`get ${ends(server, side)}\n`);
+  async counters(route, side) {
+    this.#shaper.stdin.write(`get ${ends(route, side)}\n`);
     return JSON.parse((await this.#answers.next()).value);
   }
 
@@ -70,12 +75,14 @@ export class Network {
 }
 
 /** Returns the source and the destination of a link, as the shaper's commands name them. */
-function ends(server, side) {
+function ends(route, side) {
   const hosts = {
-    down: [server, 'viewer'],
-    up: ['viewer', server],
-    publisher: ['publisher', server],
-    feedback: [server, 'publisher'],
+    down: [route.viewer, 'viewer'],
+    up: ['viewer', route.viewer],
+    publisher: ['publisher', route.publisher],
+    feedback: [route.publisher, 'publisher'],
+    relay: [route.publisher, route.viewer],
+    relayFeedback: [route.viewer, route.publisher],
   };
   return hosts[side].map((host) => HOSTS[host]).join(' ');
 }

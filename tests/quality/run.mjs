@@ -14,9 +14,10 @@ import { measure } from './call.mjs';
 import { CELLS } from './cells.mjs';
 import { CODECS } from './devices.mjs';
 import { SERVERS } from './comparison.mjs';
+import { LISTENERS } from './listeners.mjs';
 import { Network } from './network.mjs';
 import { OUTPUT, loadRuns, report } from './report.mjs';
-import { startServer } from './servers.mjs';
+import { startRegions, startServer } from './servers.mjs';
 
 process.on('uncaughtException', (error) => {
   console.error(error);
@@ -34,8 +35,12 @@ async function main(options) {
 
 function readOptions(env) {
   const built = (name) => fileURLToPath(new URL(`../../target/${name}`, import.meta.url));
-  const cells = Object.keys(CELLS).filter((name) => name.match(env.ONLY ?? ''));
-  if (!cells.length) throw new Error(`ONLY matches none of the cells: ${Object.keys(CELLS).join(', ')}`);
+  const listener = env.LISTENER || 'chromium';
+  const listeners = ['chromium', ...Object.keys(LISTENERS)];
+  if (!listeners.includes(listener)) throw new Error(`LISTENER must be among ${listeners}`);
+  const possible = Object.keys(CELLS).filter((name) => listener === 'chromium' || CELLS[name].tracks === 0);
+  const cells = possible.filter((name) => name.match(env.ONLY ?? ''));
+  if (!cells.length) throw new Error(`ONLY matches none of the cells: ${possible.join(', ')}`);
   const servers = env.SERVERS ? env.SERVERS.split(',') : SERVERS;
   if (!servers.every((server) => SERVERS.includes(server))) throw new Error(`SERVERS must be among ${SERVERS}`);
   const codec = env.CODEC || 'vp8';
@@ -44,6 +49,8 @@ function readOptions(env) {
     cells,
     codec,
     servers,
+    listener,
+    e2ee: env.E2EE === '1',
     rounds: Number(env.ROUNDS || 1),
     together: env.TOGETHER === '1',
     sendSide: env.SEND_SIDE === '1',
@@ -63,6 +70,8 @@ async function start(options) {
   fs.mkdirSync(options.output, { recursive: true });
   const network = await Network.start();
   for (const server of options.servers) startServer(network, server, options);
+  const isRelayed = (cell) => CELLS[cell].relayed;
+  if (options.servers.includes('flotilla') && options.cells.some(isRelayed)) startRegions(network, options);
   const browsers = await startBrowsers(network, options);
   // Use real-time priority, so that links change on time while the browsers load the cores.
   spawnSync('chrt', ['--rr', '--reset-on-fork', '--pid', '1', `${process.pid}`]);
@@ -71,10 +80,11 @@ async function start(options) {
 
 async function measureAll(setup) {
   const { cells, servers, rounds, together, raw } = setup.options;
-  const groups = together ? [servers] : servers.map((server) => [server]);
   const runs = [];
   for (let round = 1; round <= rounds; round++) {
     for (const cell of cells) {
+      const able = servers.filter((server) => server === 'flotilla' || !CELLS[cell].relayed);
+      const groups = together && able.length ? [able] : able.map((server) => [server]);
       for (const group of groups) {
         console.error(`round ${round} of ${rounds}: ${cell} on ${group.join(' and ')}, ${CELLS[cell].seconds} s`);
         const measured = await measure(setup, cell, group);

@@ -1,41 +1,57 @@
-// Starts one node of Flotilla or LiveKit on its host, and signs tokens for it.
+// Starts the nodes of Flotilla and LiveKit on their hosts, and signs tokens for them.
 // Also reads Flotilla's bandwidth estimates from its log.
 
 import { createHmac } from 'node:crypto';
 import fs from 'node:fs';
 
-import { address } from './network.mjs';
+import { RELAYED_ROUTE, address, directRoute } from './network.mjs';
 import { startProcess, temporary } from './processes.mjs';
 
 const PORT = 7880;
+const CLUSTER_PORT = 7890;
 const API_KEY = 'devkey';
 const SECRET = 'secret'.repeat(6);
 const ESTIMATE_TARGET = 'flotilla_media::bwe';
 
-const logPath = (server, options) => `${options.output}/${server}.log`;
+const logPath = (host, options) => `${options.output}/${host}.log`;
 
-/** Returns when the server answers HTTP requests from the viewer's host. */
+/** Starts a single node of `server`. */
 export function startServer(network, server, options) {
-  const binary = options.binaries[server];
-  if (!fs.existsSync(binary)) throw new Error(`the binary of ${server} is missing: ${binary}`);
-  const config = `${temporary}/${server}.yaml`;
-  const lines = server === 'flotilla' ? flotillaConfig(options) : livekitConfig(options);
-  fs.writeFileSync(config, [`port: ${PORT}`, `keys: { ${API_KEY}: ${SECRET} }`, ...lines, ''].join('\n'));
-  network.reset(server);
-  if (server === 'flotilla') network.run(server, [binary, 'cluster', 'init', '--config', config]);
-  const args = [...(server === 'flotilla' ? ['start'] : []), '--config', config];
-  const log = fs.openSync(logPath(server, options), 'w');
-  startProcess(network.launcher(server, binary), args, { stdio: ['ignore', log, log] });
-  waitForHttp(network, server, options);
+  network.reset(directRoute(server));
+  startNode(network, { server, host: server }, options);
 }
 
-function flotillaConfig(options) {
+/** Starts a separate cluster of Flotilla, with one node in each of two regions. */
+export function startRegions(network, options) {
+  const { publisher, viewer } = RELAYED_ROUTE;
+  network.reset(RELAYED_ROUTE);
+  startNode(network, { server: 'flotilla', host: publisher }, options);
+  startNode(network, { server: 'flotilla', host: viewer, peer: publisher }, options);
+}
+
+/** Returns when the node answers HTTP requests. With `peer`, it joins the cluster of that host. */
+function startNode(network, { server, host, peer }, options) {
+  const binary = options.binaries[server];
+  if (!fs.existsSync(binary)) throw new Error(`the binary of ${server} is missing: ${binary}`);
+  const config = `${temporary}/${host}.yaml`;
+  const lines = server === 'flotilla' ? flotillaConfig(host, peer ? 2 : 1, options) : livekitConfig(options);
+  fs.writeFileSync(config, [`port: ${PORT}`, `keys: { ${API_KEY}: ${SECRET} }`, ...lines, ''].join('\n'));
+  const enrol = peer ? ['join', '--peer', `${address(peer)}:${CLUSTER_PORT}`] : ['init'];
+  if (server === 'flotilla') network.run(host, [binary, 'cluster', ...enrol, '--config', config]);
+  // The address is an argument, so that FLOTILLA_YAML can have the key `rtc`.
+  const args = [...(server === 'flotilla' ? ['start', '--node-ip', address(host)] : []), '--config', config];
+  const log = fs.openSync(logPath(host, options), 'w');
+  startProcess(network.launcher(host, binary), args, { stdio: ['ignore', log, log] });
+  waitForHttp(network, host, options);
+}
+
+function flotillaConfig(host, nodeId, options) {
+  const clusterAddress = `${address(host)}:${CLUSTER_PORT}`;
   return [
-    `rtc: { node_ip: ${address('flotilla')} }`,
     `logging: { json: true, level: "info,${ESTIMATE_TARGET}=debug" }`,
     'admin: { bind: "127.0.0.1:7891" }',
-    `cluster: { name: quality, node_id: 1, secret: ${SECRET}, data_dir: "${temporary}/data",`,
-    '  bind: "127.0.0.1:7890", advertise: "127.0.0.1:7890" }',
+    `cluster: { name: quality, region: ${host}, node_id: ${nodeId}, secret: ${SECRET},`,
+    `  data_dir: "${temporary}/data-${host}", bind: "${clusterAddress}", advertise: "${clusterAddress}" }`,
     options.flotillaYaml,
   ];
 }
@@ -50,31 +66,31 @@ function livekitConfig(options) {
   ];
 }
 
-function waitForHttp(network, server, options) {
+function waitForHttp(network, host, options) {
   const script = `
-    const isReady = () => fetch('http://${address(server)}:${PORT}/').then((response) => response.ok, () => false);
+    const isReady = () => fetch('http://${address(host)}:${PORT}/').then((response) => response.ok, () => false);
     while (!(await isReady())) await new Promise((resolve) => setTimeout(resolve, 200));`;
   try {
-    network.run('viewer', [process.execPath, '--input-type=module', '--eval', script]);
+    network.run(host, [process.execPath, '--input-type=module', '--eval', script]);
   } catch (cause) {
-    throw new Error(`${server} did not start; see ${logPath(server, options)}`, { cause });
+    throw new Error(`${host} did not start; see ${logPath(host, options)}`, { cause });
   }
 }
 
-/** Returns the URL and the token with which `identity` joins `room`. */
-export function credentials(server, room, identity) {
+/** Returns the URL and the token with which `identity` joins `room` at `host`. */
+export function credentials(host, room, identity) {
   const expiry = Math.floor(Date.now() / 1000) + 3600;
   const claims = { iss: API_KEY, sub: identity, exp: expiry, video: { roomJoin: true, room } };
   const encode = (part) => Buffer.from(JSON.stringify(part)).toString('base64url');
   const body = `${encode({ alg: 'HS256', typ: 'JWT' })}.${encode(claims)}`;
   const signature = createHmac('sha256', SECRET).update(body).digest('base64url');
-  return { url: `ws://${address(server)}:${PORT}`, token: `${body}.${signature}` };
+  return { url: `ws://${address(host)}:${PORT}`, token: `${body}.${signature}` };
 }
 
-/** Returns the estimates that Flotilla has logged since the Unix time `sinceMs`. The list is empty if it logs none. */
-export function readEstimates(sinceMs, options) {
+/** Returns the estimates that `host` has logged since the Unix time `sinceMs`. The list is empty if it logs none. */
+export function readEstimates(host, sinceMs, options) {
   // The text after the last line break can be an incomplete line.
-  const lines = fs.readFileSync(logPath('flotilla', options), 'utf8').split('\n').slice(0, -1);
+  const lines = fs.readFileSync(logPath(host, options), 'utf8').split('\n').slice(0, -1);
   return lines
     .filter((line) => line.startsWith('{') && line.includes(ESTIMATE_TARGET))
     .map((line) => JSON.parse(line))

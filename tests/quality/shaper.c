@@ -1,4 +1,4 @@
-// Creates four network namespaces with one TUN device each, and routes packets between them.
+// Creates six network namespaces with one TUN device each, and routes packets between them.
 //
 // Host N has the address 10.77.0.N, and its namespace is this process's descriptor 100 + N.
 // Each ordered pair of hosts is a link. Packets to any other address are dropped.
@@ -21,7 +21,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { HOSTS = 4, SLOTS = 2048, MTU = 1500, IPV4_HEADER = 20, BYTES_PER_KBIT = 125 };
+enum { HOSTS = 6, SLOTS = 2048, MTU = 1500, IPV4_HEADER = 20, BYTES_PER_KBIT = 125 };
 
 struct packet {
   double due_ms;

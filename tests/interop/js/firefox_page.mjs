@@ -63,7 +63,7 @@ export class FirefoxPage {
   #idle = Promise.resolve();
 
   /** `serve` handles the page's requests for scripts. */
-  static async open(serve) {
+  static async open(serve, preferences = {}) {
     const page = new FirefoxPage();
     const server = createServer(async (request, response) => {
       if (request.url !== '/') return serve(request, response);
@@ -73,7 +73,8 @@ export class FirefoxPage {
     });
     await once(server.listen(0, '127.0.0.1'), 'listening');
     const profile = await mkdtemp(`${tmpdir()}/firefox-`);
-    const kill = await launchFirefox(profile, `http://127.0.0.1:${server.address().port}/`, ON_LOOPBACK);
+    const address = `http://127.0.0.1:${server.address().port}/`;
+    const kill = await launchFirefox(profile, address, { ...ON_LOOPBACK, ...preferences });
     page.close = async () => {
       await kill();
       server.close();
