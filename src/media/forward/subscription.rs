@@ -7,22 +7,21 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::media::ConnectionQuality;
 use flotilla_model::track::Quality;
-use flotilla_model::unit::Bitrate;
 
 use crate::bwe::allocator::{ALL_FRAMES, VideoLayer};
 use crate::codec::Codec;
 use crate::command::{PeerId, Settings};
 use crate::forward::rewrite::{
-    SharedPacket, Template, abs_send_time, write_blank, write_media, write_probe, write_repair,
+    SharedPacket, Template, abs_send_time, write_blank, write_media, write_probe,
 };
 use crate::forward::select::{LAYERS_MAX, lower};
 use crate::forward::track::{CodecRole, quality_of};
 use crate::parameters::SendSection;
 use crate::receive::report::{SenderClock, to_ntp, to_ticks};
-use crate::receive::ring::{Ring, StoredPacket};
+use crate::receive::ring::StoredPacket;
 use crate::receive::stream::Stream;
 use crate::rtp::rtcp::{SenderInfo, Writer};
-use crate::rtp::sequence::{distance_32, extend_16};
+use crate::rtp::sequence::distance_32;
 use crate::send::report::{REPORT_INTERVAL, Reports};
 use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};

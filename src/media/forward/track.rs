@@ -25,8 +25,7 @@ use crate::receive::rates::Rates;
 use crate::receive::stream::{Accepted, Stream};
 use crate::receive::svc::Splitter;
 use crate::relay::link::Link;
-use crate::relay::message::{Media, TrackRef, write_media};
-use crate::send::retransmit::Retransmissions;
+use crate::relay::message::TrackRef;
 use crate::stats::{TrackSource, Traffic};
 use crate::wire::{RtpSink, Wire};
 

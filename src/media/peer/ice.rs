@@ -115,6 +115,9 @@ pub(super) enum IceChange {
 
 /// Maximum number of validated client addresses. The least recently checked is evicted.
 const REMOTES_MAX: usize = 8;
+/// Firefox nominates every pair that it checks, and uses the one with the highest priority (RFC 5245
+/// §8.1.1.2). For this long, no other nomination replaces that of a direct UDP pair.
+const NOMINATION_WINDOW: Duration = Duration::from_secs(3);
 /// Maximum number of local ufrag/password pairs that are valid at once. Each unfinished ICE restart
 /// adds a pair.
 const GENERATIONS_MAX: usize = 3;
@@ -130,6 +133,8 @@ pub(super) struct IceAgent {
     remote_ufrag: Option<String>,
     /// The address the client nominated last.
     nominated: Option<Path>,
+    /// Since when `nominated` is its present direct UDP pair.
+    udp_nominated_at: Option<Instant>,
     /// Client addresses from which a valid connectivity check arrived, most recent last.
     remotes: Vec<Path>,
     state: IceState,
@@ -152,6 +157,7 @@ impl IceAgent {
             local: VecDeque::from([Credentials::random(rng)]),
             remote_ufrag: None,
             nominated: None,
+            udp_nominated_at: None,
             remotes: Vec::new(),
             state: IceState::Waiting,
             restarting: false,
@@ -391,8 +397,16 @@ impl IceAgent {
         self.state = IceState::Connected;
         self.deadline = Some(now + self.timeouts.disconnected);
 
+        let is_outranked = from.kind.is_connection()
+            && !self.restarting
+            && self
+                .udp_nominated_at
+                .is_some_and(|at| now < at + NOMINATION_WINDOW);
         // Accept a nomination with old credentials only while an ICE restart is in progress.
-        if nominates && (generation == 0 || self.restarting) {
+        if nominates && !is_outranked && (generation == 0 || self.restarting) {
+            if self.nominated != Some(from) || self.restarting {
+                self.udp_nominated_at = from.kind.local().map(|_| now);
+            }
             self.nominated = Some(from);
         }
         if nominates && generation == 0 && self.restarting {

@@ -165,10 +165,6 @@ pub struct Clock {
 
 /// A parsed relay message.
 #[derive(Clone, Copy, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a message stays on the stack, and parsing must not allocate"
-)]
 pub enum Message<'a> {
     /// The header and payload of a media packet.
     Media(Media<'a>, &'a [u8]),

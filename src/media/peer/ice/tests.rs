@@ -138,6 +138,27 @@ fn binding_response_has_the_mapped_address() {
 }
 
 #[test]
+fn aggressive_nomination_of_tcp_does_not_replace_udp_but_a_later_one_does() {
+    let now = crate::test_epoch();
+    let (mut agent, local, _) = agent(now);
+    let udp = address(1);
+    let tcp = Path::new(udp.remote(), PathKind::Tcp(crate::path::ConnectionId(1)));
+    for (second, from, selected) in [
+        (0, tcp, tcp),
+        (0, udp, udp),
+        (1, tcp, udp),
+        (2, udp, udp),
+        (3, tcp, tcp),
+    ] {
+        let at = now + Duration::from_secs(second);
+        agent
+            .handle(at, from, &Check::new(&local, true).bytes())
+            .expect("valid");
+        assert_eq!(agent.nominated(), Some(selected), "{second}");
+    }
+}
+
+#[test]
 fn latest_nomination_selects_the_candidate_pair() {
     let now = crate::test_epoch();
     let (mut agent, local, _) = agent(now);
