@@ -142,7 +142,7 @@ impl Estimator {
             controller: None,
             expects_feedback: false,
             monitor: Monitor::default(),
-            prober: Prober::new(now),
+            prober: Prober::new(now, from.is_none()),
             reports: Reports::default(),
             backoff: narrow.map_or_else(Backoff::default, |from| {
                 Backoff::waiting(now, from.estimate_bps.into())

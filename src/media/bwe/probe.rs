@@ -2,6 +2,7 @@
 //!
 //! A probe raises the send rate for a few tens of milliseconds. Media sent meanwhile is part of it,
 //! and padding fills the rest. If the link delivers the probe's rate, a faster probe follows.
+//! Jitter makes short probes fail, so a new subscriber repeats them before its layers rise.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -10,6 +11,8 @@ use super::history::History;
 
 /// Minimum length of a probe. libwebrtc's 15 ms is too short for a client with a busy CPU.
 const DURATION: Duration = Duration::from_millis(40);
+/// Number of failed probes that a new subscriber repeats at once, at twice the length.
+const RETRIES_MAX: u8 = 4;
 /// A probe ends after this time, even if a key frame has kept it above its rate.
 const DURATION_MAX: Duration = Duration::from_millis(250);
 /// Minimum number of packets in a probe.
@@ -29,6 +32,9 @@ pub(super) struct Cluster {
     pub(super) id: i32,
     /// The packets' extended sequence numbers. The end is `u64::MAX` while the probe is sent.
     pub(super) numbers: Range<u64>,
+    /// The rate that was known to fit before the probe.
+    known: u64,
+    duration: Duration,
     bps: u64,
     started_at: Instant,
     /// The history's total size at the start.
@@ -41,7 +47,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn bytes_min(&self) -> u64 {
-        (self.bps * DURATION.as_millis() as u64 / 8_000).clamp(1, PACKETS_MAX * 300)
+        (self.bps * self.duration.as_millis() as u64 / 8_000).clamp(1, PACKETS_MAX * 300)
     }
 }
 
@@ -52,16 +58,19 @@ pub(super) struct Prober {
     pause: Duration,
     /// Whether the link delivered the rate of the last probe. `None` before the first.
     has_passed: Option<bool>,
+    /// Number of repeated probes in the first series. `None` once that series has ended.
+    retries: Option<u8>,
 }
 
 impl Prober {
-    pub(super) const fn new(now: Instant) -> Self {
+    pub(super) const fn new(now: Instant, is_new: bool) -> Self {
         Self {
             cluster: None,
             last_id: 0,
             next_at: now,
             pause: PAUSE_MIN,
             has_passed: None,
+            retries: if is_new { Some(0) } else { None },
         }
     }
 
@@ -80,13 +89,19 @@ impl Prober {
 
     /// Forgets the last result, because the subscriber has all the layers that it wants.
     pub(super) fn forget_limit(&mut self) {
-        self.has_passed = None;
+        if self.has_passed.take().is_some() {
+            self.retries = None;
+        }
         self.pause = PAUSE_MIN;
     }
 
-    /// Returns whether a probe is under way, and the last one has passed.
+    /// Returns whether a probe is under way, and the last one has passed or is being repeated.
     pub(super) fn is_rising(&self) -> bool {
-        self.cluster.is_some() && self.has_passed == Some(true)
+        self.cluster.is_some() && (self.has_passed == Some(true) || self.is_retrying())
+    }
+
+    fn is_retrying(&self) -> bool {
+        self.retries > Some(0)
     }
 
     /// Returns whether feedback has covered the whole probe.
@@ -121,6 +136,12 @@ impl Prober {
             numbers: history.next()..u64::MAX,
             bps: (known * factor).min(wanted + wanted / 2).max(1),
             started_at: now,
+            known,
+            duration: if self.is_retrying() {
+                2 * DURATION
+            } else {
+                DURATION
+            },
             bytes_before: history.total().0,
             due: Some(now),
             requested: None,
@@ -138,7 +159,15 @@ impl Prober {
         };
         let has_passed = is_answered && estimate >= cluster.bps * 4 / 5;
         self.has_passed = Some(has_passed);
-        (self.next_at, self.pause) = if has_passed {
+        if !has_passed {
+            // The second failure without a clear gain shows the link's limit.
+            let may_rise = !self.is_retrying() || estimate > cluster.known + cluster.known / 8;
+            self.retries = match self.retries {
+                Some(count) if is_answered && may_rise && count < RETRIES_MAX => Some(count + 1),
+                _ => None,
+            };
+        }
+        (self.next_at, self.pause) = if has_passed || self.is_retrying() {
             (now, PAUSE_MIN)
         } else {
             (now + self.pause, (self.pause * 2).min(PAUSE_MAX))
@@ -149,6 +178,7 @@ impl Prober {
     /// Abandons the current probe after an overload.
     pub(super) fn cancel(&mut self, now: Instant) {
         self.cluster = None;
+        self.retries = None;
         self.has_passed = Some(false);
         self.next_at = now + PAUSE_MAX / 2;
         self.pause = PAUSE_MAX;
@@ -177,8 +207,9 @@ impl Prober {
             return true;
         }
         // End with padding, because the last packet's send time determines the rate.
-        let is_complete =
-            requested.is_some() && packets >= PACKETS_MIN && now >= cluster.started_at + DURATION;
+        let is_complete = requested.is_some()
+            && packets >= PACKETS_MIN
+            && now >= cluster.started_at + cluster.duration;
         if is_complete || is_too_long {
             cluster.numbers.end = history.next();
             cluster.due = None;

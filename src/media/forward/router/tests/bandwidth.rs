@@ -181,6 +181,29 @@ fn wide_link_gets_the_top_layer_in_the_first_seconds_and_then_no_probes() {
 }
 
 #[test]
+fn new_subscriber_switches_layers_once_despite_jitter() {
+    let switches: Vec<_> = (0..8)
+        .map(|seed| {
+            let link = Link {
+                delay_ms: 30,
+                jitter_ms: 40,
+                ..Link::of(3_000 + 50 * seed)
+            };
+            let mut call = Call::new(link, 1);
+            call.run(link, 6);
+            let frames = call.viewer().decoders.values().flat_map(|one| &one.frames);
+            let mut layers: Vec<_> = frames.map(|(_, layer)| *layer).collect();
+            layers.dedup();
+            layers
+        })
+        .collect();
+    assert!(
+        switches.iter().all(|layers| *layers == [0, 2]),
+        "{switches:?}"
+    );
+}
+
+#[test]
 fn layers_follow_a_step_down_and_up() {
     for (delay_ms, queue_ms, frozen_ms) in [
         (20, 200, 1_000),
