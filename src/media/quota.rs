@@ -17,7 +17,7 @@ pub(crate) fn cost(compound: &[u8]) -> u32 {
         cost += match packet {
             Ok(Packet::Nack { pairs, .. }) => {
                 let mut missing = 0;
-                pairs.for_each_sequence(|_| missing += 1);
+                pairs.sequences().for_each(|_| missing += 1);
                 missing
             }
             Ok(Packet::SenderReport { blocks, .. } | Packet::ReceiverReport { blocks, .. }) => {

@@ -308,18 +308,15 @@ impl Iterator for Ssrcs<'_> {
 pub struct NackPairs<'a>(&'a [u8]);
 
 impl NackPairs<'_> {
-    /// Calls `each` for every requested sequence number.
-    pub fn for_each_sequence(self, mut each: impl FnMut(u16)) {
-        for pair in self.0.chunks_exact(4) {
+    /// Returns the requested sequence numbers.
+    pub fn sequences(self) -> impl Iterator<Item = u16> {
+        self.0.chunks_exact(4).flat_map(|pair| {
             let first = u16::from_be_bytes([pair[0], pair[1]]);
-            let mut mask = u16::from_be_bytes([pair[2], pair[3]]);
-            each(first);
-            while mask != 0 {
-                let bit = mask.trailing_zeros() as u16;
-                each(first.wrapping_add(bit + 1));
-                mask &= mask - 1;
-            }
-        }
+            let mask = u32::from(u16::from_be_bytes([pair[2], pair[3]])) << 1 | 1;
+            (0..=16)
+                .filter(move |bit| mask >> bit & 1 == 1)
+                .map(move |bit| first.wrapping_add(bit))
+        })
     }
 }
 

@@ -200,14 +200,15 @@ impl Router {
         }
         // The last number and the length of the current run of lost audio packets.
         let mut run: Option<(u64, u8)> = None;
-        pairs.for_each_sequence(|sequence| {
+        let mut sequences = pairs.sequences().peekable();
+        while let Some(sequence) = sequences.next() {
             subscription.cold.nacks += 1;
             let stream = |layer: usize| Some(&layers.get(layer)?.stream);
             let (Some(sent), Some(state)) = (
                 subscription.find_sent(sequence, started_at, stream),
                 self.peers.get_mut(&peer),
             ) else {
-                return;
+                continue;
             };
             if kind == Kind::Audio {
                 if subscription.record_nack(&sent) {
@@ -219,9 +220,16 @@ impl Router {
                         run.map_or(1, |(_, packets)| packets.saturating_add(1)),
                     ));
                 }
-                // A packet that follows its copy is played only by a jitter buffer that grows further.
-                if state.redundancy.is_on() && now >= sent.packet.stored.forwarded_at() + DISTANCE {
-                    return;
+                // Omit a late retransmission if the client has the audio from a copy or a RED block.
+                let next = sequence.wrapping_add(1);
+                let is_redundant = state.redundancy.is_on()
+                    || subscription.has_red()
+                        && sequences.peek() != Some(&next)
+                        && subscription
+                            .find_sent(next, started_at, stream)
+                            .is_some_and(|next| next.packet.redundant.is_some());
+                if is_redundant && now >= sent.packet.stored.forwarded_at() + DISTANCE {
+                    continue;
                 }
             }
             if state
@@ -229,7 +237,7 @@ impl Router {
                 .as_ref()
                 .is_some_and(|one| !one.may_repair(now, kind))
             {
-                return;
+                continue;
             }
             let wire = &mut Numbering::new(now, kind, &mut self.peers, wire);
             let sent = subscription.retransmit(now, &sent, started_at, wire);
@@ -239,7 +247,7 @@ impl Router {
             {
                 estimator.record_repair(now, len);
             }
-        });
+        }
         if let Some(((_, packets), state)) = run.zip(self.peers.get_mut(&peer)) {
             state.redundancy.handle_run(now, packets);
         }

@@ -221,6 +221,12 @@ impl Subscription {
         })
     }
 
+    /// Returns whether payloads are sent as RED.
+    #[must_use]
+    pub const fn has_red(&self) -> bool {
+        self.template.has_red()
+    }
+
     fn has_credit(&mut self) -> bool {
         let cold = &mut *self.cold;
         cold.audio.spent = cold.audio.spent.max(self.bytes.saturating_sub(CREDIT_MAX));

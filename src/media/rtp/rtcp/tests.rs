@@ -121,7 +121,7 @@ proptest! {
         let Packet::Nack { media: 2, pairs } = read_one(&bytes) else {
             return Err(TestCaseError::fail("not a NACK"));
         };
-        pairs.for_each_sequence(|sequence| read.push(sequence));
+        pairs.sequences().for_each(|sequence| read.push(sequence));
         prop_assert_eq!(&read[..], &sequences[..taken]);
         prop_assert_eq!(accepted_by_rtc_rtcp(&bytes), 1);
     }
@@ -141,7 +141,7 @@ proptest! {
                 match packet {
                     Packet::SenderReport { blocks, .. } | Packet::ReceiverReport { blocks, .. } => { blocks.count(); }
                     Packet::Bye(words) | Packet::Remb { ssrcs: words, .. } => { words.count(); }
-                    Packet::Nack { pairs, .. } => pairs.for_each_sequence(|_| ()),
+                    Packet::Nack { pairs, .. } => pairs.sequences().for_each(|_| ()),
                     Packet::Fir(entries) => { entries.count(); }
                     Packet::Twcc(whole) => { crate::rtp::twcc::read(whole, |_, _| ()); }
                     _ => (),

@@ -389,7 +389,9 @@ impl Publisher {
                 }
                 Packet::Nack { media, pairs } => {
                     let mut sequences = vec![];
-                    pairs.for_each_sequence(|sequence| sequences.push(sequence));
+                    pairs
+                        .sequences()
+                        .for_each(|sequence| sequences.push(sequence));
                     for sequence in sequences {
                         self.resend(media, sequence);
                     }

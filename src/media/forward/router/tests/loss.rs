@@ -127,6 +127,20 @@ fn new_home_copies_after_bursts_but_not_for_the_skipped_sequence_numbers() {
 }
 
 #[test]
+fn packet_that_a_red_block_has_recovered_is_not_retransmitted_late() {
+    for (listener, is_retransmitted) in
+        [(plain(), true), (Subscriber::red(LISTENER, "TR_a"), false)]
+    {
+        let mut world = voice(listener);
+        outages(&mut world, LISTENER, 20, 5);
+        assert_eq!(
+            traffic(&world, 0).sent_retransmissions > 0,
+            is_retransmitted
+        );
+    }
+}
+
+#[test]
 fn false_nacks_at_most_double_a_clients_audio() {
     for listener in [plain(), Subscriber::red(LISTENER, "TR_a")] {
         let mut world = voice(listener);
