@@ -186,7 +186,7 @@ fn new_subscriber_switches_layers_once_despite_jitter() {
         .map(|seed| {
             let link = Link {
                 delay_ms: 30,
-                jitter_ms: 40,
+                jitter_ms: 80,
                 ..Link::of(3_000 + 50 * seed)
             };
             let mut call = Call::new(link, 1);
