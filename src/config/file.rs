@@ -63,6 +63,7 @@ pub(crate) struct Rtc {
     pub(crate) shards: Option<u16>,
     pub(crate) read_interval: Option<Period>,
     pub(crate) audio_repair_wait: Option<Period>,
+    pub(crate) audio_copies: Option<bool>,
 }
 
 #[derive(Deserialize, Default)]

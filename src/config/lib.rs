@@ -173,6 +173,8 @@ pub struct Config {
     pub read_interval: Duration,
     /// How long a publisher's audio waits behind a lost packet.
     pub audio_repair_wait: Duration,
+    /// Whether subscribers with bursty loss get delayed copies of their audio.
+    pub has_audio_copies: bool,
     /// UDP media port of the first shard. Further shards use the following ports.
     pub udp_port: u16,
     /// Addresses that media listens on; at least one.
@@ -418,6 +420,7 @@ impl Config {
             shards,
             read_interval: shards::read_interval(file.rtc.read_interval)?,
             audio_repair_wait,
+            has_audio_copies: file.rtc.audio_copies.unwrap_or(true),
             udp_port: udp.first,
             node_ips: file.rtc.node_ip.0,
             addresses,

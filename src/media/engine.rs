@@ -91,6 +91,8 @@ pub struct EngineConfig {
     pub has_congestion_control: bool,
     /// How long a publisher's audio waits behind a lost packet. Zero forwards each packet at once.
     pub audio_repair_wait: Duration,
+    /// Whether subscribers with bursty loss get delayed copies of their audio.
+    pub has_audio_copies: bool,
     /// Memory for the groups of pictures of sources that ignore key frame requests, in bytes.
     pub cache_bytes_max: usize,
     /// The shard's local ICE candidates, highest priority first.
@@ -138,6 +140,7 @@ impl EngineConfig {
             rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
             has_congestion_control: true,
             audio_repair_wait: Duration::ZERO,
+            has_audio_copies: true,
             cache_bytes_max: 1 << 30,
             certificate,
             candidates: candidates.into_iter().map(Candidate::Udp).collect(),
@@ -230,6 +233,7 @@ impl Engine {
                 seed,
                 has_congestion_control: config.has_congestion_control,
                 audio_repair_wait: config.audio_repair_wait,
+                has_audio_copies: config.has_audio_copies,
                 cache_bytes_max: config.cache_bytes_max,
             },
         );

@@ -82,6 +82,12 @@ pub(super) const KEYS: &[Key] = &[
         "STUN servers to name to clients. Clients reach a node without one. The ESP32 SDK gets the node itself if no STUN or TURN server is set.",
     )),
     node(
+        "rtc.audio_copies",
+        "true or false",
+        "true",
+        "Send audio a second time, 100 ms later, to a subscriber that loses it in bursts. See docs/media.md.",
+    ),
+    node(
         "rtc.audio_repair_wait",
         "duration",
         "0s",

@@ -100,6 +100,7 @@ impl Bench {
         let config = RouterConfig {
             has_congestion_control: true,
             audio_repair_wait: Duration::ZERO,
+            has_audio_copies: true,
             cache_bytes_max: 1 << 30,
             node: NodeId(1),
             boot: BootId(1),

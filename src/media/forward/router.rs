@@ -74,6 +74,8 @@ pub struct RouterConfig {
     pub has_congestion_control: bool,
     /// How long a publisher's audio waits behind a lost packet. Zero forwards each packet at once.
     pub audio_repair_wait: Duration,
+    /// Whether subscribers with bursty loss get delayed copies of their audio.
+    pub has_audio_copies: bool,
     /// Memory for the groups of pictures of sources that ignore key frame requests, in bytes.
     pub cache_bytes_max: usize,
 }

@@ -25,7 +25,7 @@ use message::{Request, RequestKind, Role};
 pub use message::{answer_plain_request, is_success_response, request_ufrag};
 
 use crate::discard::Discard;
-use crate::path::Path;
+use crate::path::{Path, PathKind};
 use crate::peer::snapshot::PathSnapshot;
 use crate::prefetch::prefetch;
 
@@ -405,7 +405,7 @@ impl IceAgent {
         // Accept a nomination with old credentials only while an ICE restart is in progress.
         if nominates && !is_outranked && (generation == 0 || self.restarting) {
             if self.nominated != Some(from) || self.restarting {
-                self.udp_nominated_at = from.kind.local().map(|_| now);
+                self.udp_nominated_at = matches!(from.kind, PathKind::Udp(_)).then_some(now);
             }
             self.nominated = Some(from);
         }

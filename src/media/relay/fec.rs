@@ -13,9 +13,11 @@ use crate::transmit::DATAGRAM_LEN_MAX;
 const RTT_MIN: Duration = Duration::from_millis(20);
 /// The loss in 1/256 from which a parity packet covers four packets instead of eight: 1.2 %.
 const LOSS_MEDIUM: u8 = 3;
-/// The loss in 1/256 from which a link counts as full, so that parity would add to it: 12.5 %.
+/// The loss in 1/256 from which a link counts as full, so that redundancy would add to it: 12.5 %.
 const LOSS_FULL: u8 = 32;
-/// How long such a link gets no parity.
+/// A link also counts as full once redundancy has raised its smoothed RTT by this much.
+const QUEUE_MAX: Duration = Duration::from_millis(30);
+/// How long a full link gets no redundancy.
 const FULL_PAUSE: Duration = Duration::from_secs(30);
 
 /// Measures the recent loss of a link's incoming packets, before any repair.
@@ -34,11 +36,10 @@ impl LossMeter {
     pub fn sample(&mut self, received_total: u64, lost_total: u64) {
         let received = received_total - std::mem::replace(&mut self.received_total, received_total);
         let lost = lost_total as f64 - std::mem::replace(&mut self.lost_total, lost_total) as f64;
-        // An outage, or the counter's jump after a restart, says nothing about the next packets.
-        if lost <= received as f64 {
-            self.sent = self.sent * 0.875 + received as f32 + lost as f32;
-            self.lost = self.lost * 0.875 + lost as f32;
-        }
+        // Bound the weight of an outage, and of the counter's jump after a restart.
+        let lost = lost.min(received as f64) as f32;
+        self.sent = self.sent * 0.875 + received as f32 + lost;
+        self.lost = self.lost * 0.875 + lost;
     }
 
     /// Returns the loss in 1/256. A few lost pings of an idle link give a low value.
@@ -51,6 +52,9 @@ impl LossMeter {
 /// Decides on the redundancy of a link's outgoing media.
 #[derive(Default)]
 pub struct Protection {
+    /// The RTT before the redundancy began.
+    rtt_before: Duration,
+    /// The loss against which the link is protected, or 0.
     fraction_lost: u8,
     full_until: Option<Instant>,
 }
@@ -58,15 +62,15 @@ pub struct Protection {
 impl Protection {
     /// Takes the loss that the other node reports, in 1/256.
     pub fn handle_report(&mut self, now: Instant, fraction_lost: u8, rtt: Option<Duration>) {
-        self.fraction_lost = if rtt >= Some(RTT_MIN) {
-            fraction_lost
-        } else {
-            0
-        };
-        self.full_until.take_if(|until| *until <= now);
-        if fraction_lost >= LOSS_FULL {
+        let rtt = rtt.unwrap_or_default();
+        if self.fraction_lost == 0 {
+            self.rtt_before = rtt;
+        }
+        if fraction_lost >= LOSS_FULL || rtt > self.rtt_before + QUEUE_MAX {
             self.full_until = Some(now + FULL_PAUSE);
         }
+        let is_useful = rtt >= RTT_MIN && self.full_until.is_none_or(|until| until <= now);
+        self.fraction_lost = if is_useful { fraction_lost } else { 0 };
     }
 
     /// Whether each audio packet also carries the previous one.
@@ -79,7 +83,6 @@ impl Protection {
     #[must_use]
     pub const fn group_len(&self) -> Option<u32> {
         match self.fraction_lost {
-            _ if self.full_until.is_some() => None,
             0 => None,
             1..LOSS_MEDIUM => Some(8),
             _ => Some(4),
@@ -206,6 +209,8 @@ mod tests {
             (4, 40, 150, None),
             (33, 5, 150, None),
             (34, 5, 150, Some(4)),
+            (35, 5, 200, None),
+            (65, 5, 200, Some(4)),
         ] {
             link.handle_report(
                 start + Duration::from_secs(second),
@@ -213,6 +218,7 @@ mod tests {
                 Some(Duration::from_millis(rtt_ms)),
             );
             assert_eq!(link.group_len(), group_len, "{second}");
+            assert_eq!(link.repeats_audio(), group_len.is_some());
         }
     }
 

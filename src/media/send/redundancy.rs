@@ -16,6 +16,10 @@ const SPEECH_GAP_MAX: Duration = Duration::from_millis(60);
 const OUTAGE_GAP: std::ops::Range<Duration> = Duration::from_millis(50)..Duration::from_secs(10);
 /// The mean run of lost packets from which losses are bursts. Random loss of 20 % has 1.25.
 const MEAN_RUN_MIN: f32 = 1.5;
+/// A lasting rise of the RTT by this much shows that the copies fill a queue.
+const QUEUE_MAX: Duration = Duration::from_millis(100);
+/// After this much audio, reports no longer extend the copies, which may be the cause of their loss.
+const UNCHECKED_MAX: Duration = Duration::from_secs(120);
 /// The first and the longest pause after copies have filled the link.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(160);
@@ -31,6 +35,8 @@ pub struct Losses {
     pub nacked: u32,
     /// Whether the stream is RED, of which only every second packet is copied.
     pub has_red: bool,
+    /// The RTT that the report shows.
+    pub rtt: Option<Duration>,
 }
 
 impl Losses {
@@ -51,6 +57,11 @@ pub struct Redundancy {
     outage_at: Option<Instant>,
     /// The last reported loss without copies.
     percent_before: u32,
+    /// The last RTT without copies, and the last one.
+    rtt_before: Option<Duration>,
+    rtt_latest: Option<Duration>,
+    /// How much audio has been copied since the last report without copies.
+    copied_for: Duration,
     /// The start and the length of the last pause.
     backoff: Option<(Instant, Duration)>,
 }
@@ -79,18 +90,27 @@ impl Redundancy {
     pub fn handle_report(&mut self, now: Instant, losses: Losses) {
         let percent = losses.lost * 100 / losses.sent.max(1);
         let lacks_nacks = losses.nacked * 2 < losses.lost;
+        let lasting_rtt = std::mem::replace(&mut self.rtt_latest, losses.rtt).min(losses.rtt);
+        let has_queue = self
+            .rtt_before
+            .is_some_and(|before| lasting_rtt > Some(before + QUEUE_MAX));
         if !self.is_on() {
+            self.rtt_before = losses.rtt;
+            self.copied_for = Duration::ZERO;
             self.percent_before = percent;
             if lacks_nacks && losses.exceed(5) {
                 self.extend(now);
             }
-        } else if losses.exceed(self.percent_before.max(20)) {
+        } else if has_queue || losses.exceed(self.percent_before.max(20)) {
             // Copies lower the reported loss, unless the link has no room for them.
             let recent = self.backoff.filter(|(at, _)| now < *at + 2 * BACKOFF_MAX);
             let pause = recent.map_or(BACKOFF_MIN, |(_, pause)| (pause * 2).min(BACKOFF_MAX));
             self.backoff = Some((now, pause));
             self.stop();
-        } else if lacks_nacks && percent >= if losses.has_red { 4 } else { 1 } {
+        } else if lacks_nacks
+            && self.copied_for < UNCHECKED_MAX
+            && percent >= if losses.has_red { 4 } else { 1 }
+        {
             // About this much of a loss of 8 % remains.
             self.extend(now);
         }
@@ -99,6 +119,7 @@ impl Redundancy {
     /// Records that a copy was sent.
     pub fn record_copy(&mut self, now: Instant) {
         let gap = now.saturating_duration_since(self.copied_at.replace(now).unwrap_or(now));
+        self.copied_for += gap.min(SPEECH_GAP_MAX);
         self.remaining = self.remaining.saturating_sub(gap.min(SPEECH_GAP_MAX));
     }
 
@@ -120,9 +141,13 @@ mod tests {
 
     /// Passes one report per five seconds, each with this loss in percent. Returns the state after each.
     fn states(nacks: bool, percents: &[u32]) -> String {
+        with_rtts(nacks, percents.iter().map(|percent| (*percent, 100)))
+    }
+
+    fn with_rtts(nacks: bool, reports: impl IntoIterator<Item = (u32, u64)>) -> String {
         let mut now = crate::test_epoch();
         let mut link = Redundancy::default();
-        let step = |percent: &u32| {
+        let step = |(percent, rtt_ms): (u32, u64)| {
             for _ in 0..250 {
                 now += Duration::from_millis(20);
                 link.record_copy(now);
@@ -135,11 +160,22 @@ mod tests {
                     lost,
                     nacked: lost * u32::from(nacks),
                     has_red: false,
+                    rtt: Some(Duration::from_millis(rtt_ms)),
                 },
             );
             if link.is_on() { '#' } else { '.' }
         };
-        percents.iter().map(step).collect()
+        reports.into_iter().map(step).collect()
+    }
+
+    #[test]
+    fn copies_do_not_sustain_themselves_on_a_narrow_link() {
+        assert_eq!(
+            with_rtts(false, [(10, 100), (6, 300), (6, 100), (6, 300), (6, 300)]),
+            "####."
+        );
+        let policer = [10].into_iter().chain([6; 30]).collect::<Vec<_>>();
+        assert!(states(false, &policer).ends_with('.'));
     }
 
     #[test]

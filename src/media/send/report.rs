@@ -19,6 +19,8 @@ pub struct Reports {
     next: usize,
     /// Smoothed RTT.
     rtt: Option<Duration>,
+    /// The latest RTT sample.
+    pub latest_rtt: Option<Duration>,
     /// Cumulative packets lost, from the latest receiver report.
     packets_lost: i32,
     /// Fraction lost in 1/256, from the latest receiver report.
@@ -49,6 +51,7 @@ impl Reports {
             let sample = now
                 .saturating_duration_since(*at)
                 .saturating_sub(receiver_delay);
+            self.latest_rtt = Some(sample);
             self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         }
     }

@@ -72,6 +72,7 @@ impl Media {
         engine.rsa_bits_min = config.connectivity.dtls_rsa_min_bits;
         engine.has_congestion_control = config.connectivity.congestion_control.enabled;
         engine.audio_repair_wait = config.audio_repair_wait;
+        engine.has_audio_copies = config.has_audio_copies;
         // The shards share the default budget.
         engine.cache_bytes_max /= sockets.len();
         engine.packets_per_second = config.limit.packets_per_second;

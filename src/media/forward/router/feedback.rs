@@ -129,6 +129,7 @@ impl Router {
 
     fn handle_report_blocks(&mut self, arrived: Instant, peer: PeerId, blocks: Blocks<'_>) {
         for block in blocks {
+            let has_copies = self.config.has_audio_copies;
             let track = self.sent_track(peer, block.ssrc);
             let is_audio = track
                 .as_ref()
@@ -140,7 +141,8 @@ impl Router {
             if subscription.ssrc() == Some(block.ssrc) {
                 subscription.cold.reports.received(arrived, &block);
                 subscription.drop_mid();
-                if is_audio
+                if has_copies
+                    && is_audio
                     && let Some(losses) = subscription.record_report(block)
                     && let Some(state) = self.peers.get_mut(&peer)
                 {
@@ -211,7 +213,7 @@ impl Router {
                 continue;
             };
             if kind == Kind::Audio {
-                if subscription.record_nack(&sent) {
+                if self.config.has_audio_copies && subscription.record_nack(&sent) {
                     if let Some((_, packets)) = run.take_if(|(last, _)| *last + 1 != sent.number) {
                         state.redundancy.handle_run(now, packets);
                     }

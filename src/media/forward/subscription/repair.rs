@@ -218,6 +218,7 @@ impl Subscription {
             lost: missing.saturating_sub(unsent).min(sent),
             nacked,
             has_red: self.template.has_red(),
+            rtt: self.cold.reports.latest_rtt,
         })
     }
 

@@ -143,7 +143,9 @@ fn aggressive_nomination_of_tcp_does_not_replace_udp_but_a_later_one_does() {
     let (mut agent, local, _) = agent(now);
     let udp = address(1);
     let tcp = Path::new(udp.remote(), PathKind::Tcp(crate::path::ConnectionId(1)));
+    let other = Path::new(udp.remote(), PathKind::Tcp(crate::path::ConnectionId(2)));
     for (second, from, selected) in [
+        (0, other, other),
         (0, tcp, tcp),
         (0, udp, udp),
         (1, tcp, udp),

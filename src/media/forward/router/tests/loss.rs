@@ -141,6 +141,21 @@ fn packet_that_a_red_block_has_recovered_is_not_retransmitted_late() {
 }
 
 #[test]
+fn setting_turns_copies_off() {
+    for uses_nack in [true, false] {
+        for is_on in [true, false] {
+            let mut world = voice(plain());
+            world.subscriber_mut(LISTENER).uses_nack = uses_nack;
+            world.nodes[0].router.config.has_audio_copies = is_on;
+            assert_eq!(
+                copies(&mut world, |world| outages(world, LISTENER, 200, 5)) > 0,
+                is_on
+            );
+        }
+    }
+}
+
+#[test]
 fn false_nacks_at_most_double_a_clients_audio() {
     for listener in [plain(), Subscriber::red(LISTENER, "TR_a")] {
         let mut world = voice(listener);

@@ -134,6 +134,7 @@ pub(super) fn router(now: Instant, node: usize, boot: u64) -> Router {
             seed,
             has_congestion_control: true,
             audio_repair_wait: Duration::ZERO,
+            has_audio_copies: true,
             cache_bytes_max: 1 << 30,
         },
     )
