@@ -3,6 +3,7 @@
 // It speaks the JSON lines of ../python/agent.py. `join` also takes `single` and `allowPause`, and `publish` starts
 // the camera and the microphone of tests/quality. Each decoded video frame is an event with its height.
 // The event `full_rate` means that the encoder aims at 1.5 Mbit/s or more for the top layer.
+// `speak` publishes only the microphone, `mute` mutes or unmutes it, and `stats` reports on the received audio.
 
 import { mkdtemp, rm, writeFile } from 'node:fs/promises';
 import { createServer } from 'node:http';
@@ -60,6 +61,27 @@ async function publish() {
   }, 250);
 }
 
+/** Runs in the page. */
+async function speak({ red }) {
+  const capture = { echoCancellation: false, noiseSuppression: false, autoGainControl: false, voiceIsolation: false, channelCount: 1 };
+  await window.room.localParticipant.setMicrophoneEnabled(true, capture, { red, dtx: true, forceStereo: false });
+  report('published');
+}
+
+/** Runs in the page. */
+async function mute({ muted }) {
+  await window.room.localParticipant.setMicrophoneEnabled(!muted);
+  report(muted ? 'muted' : 'unmuted');
+}
+
+/** Runs in the page. `answer` is the node's last SDP answer. */
+async function stats() {
+  const [speaker] = window.room.remoteParticipants.values();
+  const all = await speaker?.getTrackPublication('microphone')?.track?.getRTCStatsReport();
+  const audio = [...(all?.values() ?? [])].find(({ type }) => type === 'inbound-rtp') ?? {};
+  report('stats', { audio, answer: window.room.engine.pcManager.publisher.getRemoteDescription()?.sdp });
+}
+
 const folder = await mkdtemp(`${tmpdir()}/flotilla-camera-`);
 await writeFile(`${folder}/camera.y4m`, camera(CODECS.vp8.width));
 await writeFile(`${folder}/microphone.wav`, microphone());
@@ -81,7 +103,7 @@ try {
   for await (const line of createInterface({ input: process.stdin })) {
     const command = JSON.parse(line);
     if (command.do === 'quit') break;
-    await page.evaluate({ join, publish }[command.do], command);
+    await page.evaluate({ join, publish, speak, mute, stats }[command.do], command);
   }
   await page.evaluate(() => window.room?.disconnect());
 } catch (failure) {

@@ -18,6 +18,7 @@ from cluster import CLUSTER_SECRET, ROOT, Cluster, binary
 from media import KEY, SECRET
 
 NODES = (1, 2)
+METRICS_PORT = 6789
 
 
 class Networks:
@@ -94,6 +95,7 @@ class Networks:
             # Only development mode accepts the short test secret on public addresses.
             "development": True,
             "logging": {"level": "info"},
+            "prometheus": {"port": METRICS_PORT},
             "rtc": {
                 "tcp_port": 443,
                 "node_ip": f"198.18.1.{node},2001:db8:1::{node}",

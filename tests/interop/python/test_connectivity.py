@@ -6,7 +6,9 @@ import sys
 import time
 
 import pytest
+from cluster import binary
 from driver import JS, PYTHON, Agent, wait_for_media
+from join_latency import delayed_link, start_server
 from media import token, until
 from test_go import program  # noqa: F401
 
@@ -80,3 +82,21 @@ def test_sdks_connect_through_restrictive_firewalls(networks, program, network):
 
     with networks.clients(rules, has_ipv4=network != "ipv6-only") as inside:
         asyncio.run(calls(inside))
+
+
+@pytest.mark.long
+def test_firefox_stays_on_udp_on_a_long_link(tmp_path, room):
+    """On a long link, Firefox nominates TCP before the response over UDP arrives."""
+
+    async def scenario(link, url):
+        command = ["node", JS / "firefox.mjs", url, token(room, "alice"), url, token(room, "bob")]
+        firefox = Agent("firefox", [*link.within("clients"), *command], HOME=str(tmp_path))
+        await firefox.start()
+        listed = json.loads(link.run("servers", binary(), "admin", "--json", "participants", room))
+        await firefox.end()
+        assert {path["kind"] for one in listed["participants"] for path in one["paths"]} == {"udp"}
+
+    # firefox.mjs copies this directory into its profile.
+    (tmp_path / ".pki/nssdb").mkdir(parents=True)
+    with delayed_link(tmp_path, "servers", rtt=200) as link:
+        asyncio.run(scenario(link, start_server(link, "flotilla", binary(), 7880)))
