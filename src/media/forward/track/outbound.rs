@@ -27,7 +27,7 @@ pub struct Outbound {
     pub layers: u8,
     /// Highest quality that the downstream node needs of the primary and of the backup codec.
     pub qualities: [Quality; 2],
-    /// Whether the downstream node reports [`Track::has_subscriber`].
+    /// Whether the downstream node reports [`super::Track::has_subscriber`].
     pub has_subscriber: bool,
     /// When the downstream node last requested layers of this track.
     pub last_request: Option<Instant>,
