@@ -18,10 +18,12 @@ use flotilla_model::webhook::QueuedEvent;
 #[cfg(test)]
 mod tests;
 
-/// Maximum number of open requests younger than [`BURST_WINDOW`]. A backlog then does not flood
-/// the receiver, and slow responses hardly delay other rooms.
-const BURST_MAX: usize = 16;
+/// Initial limit on the open requests younger than [`BURST_WINDOW`]. A backlog then does not flood
+/// the receiver, and slow responses hardly delay other rooms. The limit grows while the receiver keeps up.
+const BURST_MIN: usize = 16;
 const BURST_WINDOW: Duration = Duration::from_millis(250);
+/// A slower response lowers that limit, even if the receiver has never been faster.
+const RESPONSE_SLOW: Duration = Duration::from_secs(2);
 /// How long an open request blocks its room. LiveKit drops events that have waited longer.
 const RESPONSE_WAIT: Duration = Duration::from_secs(30);
 /// How long LiveKit retries an event: after 1, 2, 4 and 8 s.
@@ -85,6 +87,10 @@ pub struct Delivery {
     /// Open requests, by the event's sequence number.
     posts: BTreeMap<u64, Post>,
     posts_max: usize,
+    /// The present limit in place of [`BURST_MIN`].
+    burst_max: usize,
+    /// The shortest time of a successful request.
+    fastest: Duration,
     successes: Successes,
     consecutive_failures: usize,
     throttled_until: Option<Instant>,
@@ -154,6 +160,8 @@ impl Delivery {
     pub fn new(posts_max: usize) -> Self {
         Self {
             posts_max,
+            burst_max: BURST_MIN,
+            fastest: RESPONSE_SLOW,
             ..Self::default()
         }
     }
@@ -218,9 +226,13 @@ impl Delivery {
     /// Records the outcome of a post. Returns that outcome, or [`Outcome::Refused`] if this failure
     /// ends the event's retries.
     pub fn handle_outcome(&mut self, now: Instant, number: u64, mut outcome: Outcome) -> Outcome {
-        let Some(Post { queue: id, .. }) = self.posts.remove(&number) else {
+        let Some(Post {
+            queue: id, sent_at, ..
+        }) = self.posts.remove(&number)
+        else {
             return outcome;
         };
+        self.adapt_burst(outcome, now.saturating_duration_since(sent_at));
         let queue = self.queues.entry(id.clone()).or_default();
         queue.awaited.take_if(|awaited| *awaited == number);
         self.consecutive_failures += 1;
@@ -290,6 +302,26 @@ impl Delivery {
         self.deadline
     }
 
+    /// Adds one request per success, as TCP's slow start does. A failure halves the limit, and a response
+    /// that has waited in the receiver's queue takes one away.
+    fn adapt_burst(&mut self, outcome: Outcome, took: Duration) {
+        let limit = match outcome {
+            Outcome::Refused => return,
+            Outcome::Unreachable | Outcome::Failed { .. } => self.burst_max / 2,
+            Outcome::Delivered => {
+                self.fastest = self.fastest.min(took);
+                let has_queue = took > (self.fastest * 2 + BURST_WINDOW).min(RESPONSE_SLOW);
+                let is_in_use = self.posts.len() >= self.burst_max / 2;
+                if has_queue {
+                    self.burst_max - 1
+                } else {
+                    self.burst_max + usize::from(is_in_use)
+                }
+            }
+        };
+        self.burst_max = limit.min(self.posts_max).max(BURST_MIN);
+    }
+
     /// Continues each queue that has waited for [`RESPONSE_WAIT`]. The request stays open.
     fn skip_slow_posts(&mut self, now: Instant) {
         let is_slow = |post: &Post| post.is_awaited && post.sent_at + RESPONSE_WAIT <= now;
@@ -310,7 +342,7 @@ impl Delivery {
         }
         let ends = self.posts.values().map(|post| post.sent_at + BURST_WINDOW);
         let burst = ends.filter(|end| *end > now);
-        let is_full = burst.clone().count() >= BURST_MAX;
+        let is_full = burst.clone().count() >= self.burst_max;
         let earliest = if is_full {
             burst.min().unwrap_or(now)
         } else {

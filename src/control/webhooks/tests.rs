@@ -244,3 +244,26 @@ fn every_webhook_is_delivered_or_refused_once_after_random_responses() {
         assert_eq!(run.delivered.len() + run.refused.len(), 40, "seed {seed}");
     }
 }
+
+#[test]
+fn concurrency_grows_while_the_receiver_keeps_up_and_falls_when_it_does_not() {
+    for (later, expected) in [
+        ((200, 200), 2_000..3_000),
+        ((200, 1_500), 32..80),
+        ((503, 200), 32..100),
+    ] {
+        let mut posts = [0; 6];
+        let run = run_timed((15_000, 1_000, 0), |_, second| {
+            let Some(count) = posts.get_mut(second as usize) else {
+                return (200, 200);
+            };
+            *count += 1;
+            if second < 2 { (200, 200) } else { later }
+        });
+        assert!(
+            posts[0] < 600 && posts[1] > 2_000 && expected.contains(&posts[5]),
+            "{posts:?}"
+        );
+        assert!(run.delivered.len() == 15_000 && run.is_ordered(1_000));
+    }
+}
