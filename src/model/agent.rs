@@ -19,7 +19,7 @@ use crate::id::{
     BootId, DispatchId, Identity, JobId, NodeId, ParticipantSid, Region, RoomName, UnixMillis,
     WorkerId,
 };
-use crate::map::Map;
+use crate::map::{Map, changes};
 use crate::room::Room;
 
 /// Attribute in an agent's token that identifies its job, as `JOB:ATTEMPT`.
@@ -301,7 +301,67 @@ pub struct Agents {
     pub assignments: Map<WorkerId, Map<JobId, JobKey>>,
     /// Derived index of all jobs by [`Job::number`].
     #[cbor(skip)]
-    pub(crate) jobs: Map<u64, JobKey>,
+    pub(crate) jobs: Map<u64, (JobKey, Arc<Job>)>,
+    /// Derived index of the workers by pool. No pool is empty.
+    #[cbor(skip)]
+    pub(crate) pools: Map<Pool, Map<WorkerId, Arc<Worker>>>,
+    /// Derived index of the rooms of pending jobs, by pool and [`Job::number`].
+    #[cbor(skip)]
+    pub(crate) pending: Map<(Pool, u64), RoomName>,
+}
+
+impl Agents {
+    /// Returns the workers that were removed, or whose jobs have changed, since `before`. A worker may
+    /// appear repeatedly. The cost depends only on the number of changes.
+    pub fn affected_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a WorkerId> {
+        let removed = changes(&before.workers, &self.workers).filter(|(.., new)| new.is_none());
+        let jobs =
+            changes(&before.jobs, &self.jobs).flat_map(|(_, old, new)| old.into_iter().chain(new));
+        removed
+            .map(|(id, ..)| id)
+            .chain(jobs.filter_map(|(_, job)| job.worker()))
+    }
+
+    /// Stores or removes a worker, and returns its previous record.
+    pub(crate) fn set_worker(
+        &mut self,
+        id: &WorkerId,
+        new: Option<&Arc<Worker>>,
+    ) -> Option<Arc<Worker>> {
+        let old = self.workers.remove(id);
+        if let Some(old) = &old
+            && let Some(pool) = self.pools.get_mut(&old.pool)
+        {
+            pool.remove(id);
+            if pool.is_empty() {
+                self.pools.remove(&old.pool);
+            }
+        }
+        if let Some(new) = new {
+            self.workers.insert(id.clone(), Arc::clone(new));
+            self.pools
+                .entry(new.pool.clone())
+                .or_default()
+                .insert(id.clone(), Arc::clone(new));
+        }
+        old
+    }
+
+    /// Returns the pools that run the requested agent.
+    pub(crate) fn pools_for<'a>(
+        &'a self,
+        request: &'a AgentRequest,
+    ) -> impl Iterator<Item = &'a Pool> {
+        let first = Pool {
+            agent_name: request.agent_name.clone(),
+            deployment: request.deployment.clone(),
+            ..Pool::default()
+        };
+        self.pools
+            .range(first..)
+            .map(|(pool, _)| pool)
+            .take_while(|pool| request.is_for(pool))
+    }
 }
 
 /// A job with its room and dispatch.
@@ -336,7 +396,7 @@ impl State {
     /// Parses a [`Job::id`], and returns the job with the attempt that the id names.
     fn job_and_attempt(&self, id: &JobId) -> Option<(JobView<'_>, u32)> {
         let (number, attempt) = id.0.strip_prefix("AJ_")?.split_once('-')?;
-        let key = self
+        let (key, _) = self
             .agents
             .jobs
             .get(&u64::from_str_radix(number, 16).ok()?)?;

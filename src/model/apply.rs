@@ -463,9 +463,12 @@ impl State {
         Ok(Reply { version, outcome })
     }
 
-    /// Builds the derived indexes of a decoded state: deadlines and job assignments.
+    /// Builds the derived indexes of a decoded state: deadlines, pools and job assignments.
     pub(crate) fn build_indexes(&mut self) {
         self.index_catalog();
+        for (id, worker) in &self.agents.workers.clone() {
+            self.agents.set_worker(id, Some(worker));
+        }
         for (name, room) in &self.rooms.clone() {
             self.deadlines
                 .change(Due::Room(name.clone()), None, room.close_at);

@@ -91,7 +91,7 @@ pub const CONFLICT_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of full reconnects for which a participant keeps its sid.
 pub const REJOINS_MAX: u8 = 63;
 
-/// Maximum number of agent workers, including those connected to other regions.
+/// Maximum number of agent workers that are connected to one region.
 pub const WORKERS_MAX: usize = 4_096;
 /// Maximum number of agent dispatches per room. At the limit, finished dispatches are evicted.
 pub const DISPATCHES_MAX: usize = 256;

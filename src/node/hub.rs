@@ -26,6 +26,7 @@ use crate::telemetry::Metrics;
 
 pub mod calls;
 pub mod rooms;
+pub mod workers;
 
 use rooms::{Now, Outgoing, Rooms};
 
@@ -43,6 +44,7 @@ struct Shared {
     mesh: Mesh,
     metrics: Arc<Metrics>,
     calls: calls::Calls,
+    workers: workers::Workers,
     /// Routing state of all rooms, shared by many tasks. Code must not block while holding the
     /// lock.
     rooms: Mutex<Rooms>,
@@ -66,6 +68,7 @@ impl Hub {
                 metrics,
                 rooms: Mutex::new(Rooms::new(node)),
                 calls: Default::default(),
+                workers: Default::default(),
                 sessions_ended: AtomicU64::new(0),
                 sessions_resumed: AtomicU64::new(0),
                 paused: Notify::new(),
@@ -263,12 +266,14 @@ impl Hub {
     /// Dispatches a committed change to the local sessions. Must be called in log order.
     pub fn dispatch_change(&self, change: &Arc<Change>) {
         self.change(|rooms, now| rooms.dispatch_change(now, UnixMillis(wall_clock_ms()), change));
+        self.shared.workers.wake_affected(change);
     }
 
     /// Resets routing to `state`, at startup or after this node missed committed changes. Each
     /// session receives `state` to resynchronize.
     pub fn restart(&self, state: Arc<State>) {
         self.change(|rooms, now| rooms.restart(now, UnixMillis(wall_clock_ms()), state));
+        self.shared.workers.wake_all();
     }
 
     /// Sends a data message from a local participant or the API to all its recipients.
@@ -280,6 +285,12 @@ impl Hub {
             self.calls().answer(&caller, message.payload.clone());
         }
         self.change(|rooms, now| rooms.distribute(now, name, message, pending));
+    }
+
+    /// Returns the agent workers that are connected to this node.
+    #[must_use]
+    pub fn workers(&self) -> &workers::Workers {
+        &self.shared.workers
     }
 
     /// Returns this node's pending `PerformRpc` calls.

@@ -193,14 +193,6 @@ impl WorkerSession {
         })
     }
 
-    /// Returns whether the agent worker's jobs may have changed since the last call to
-    /// [`Self::follow`].
-    #[must_use]
-    pub fn has_job_changes(&self, state: &State) -> bool {
-        let assigned = state.agents.assignments.get(&self.id);
-        assigned.map_or(!self.assigned.is_empty(), |all| !all.ptr_eq(&self.assigned))
-    }
-
     /// Updates the agent worker's jobs from the replicated `state`. Returns a job offer for each
     /// new job, and a termination message for each removed job.
     pub fn follow(&mut self, state: &State) -> Vec<Message> {

@@ -4,12 +4,11 @@
 //! [`super::job`] schedules the individual jobs. Every dispatch is written through
 //! [`State::put_dispatch`], which maintains deadlines and assignments.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::job::Scheduler;
 use super::{Context, State, done};
-use crate::agent::{AgentCommand, AgentRequest, Dispatch, JobKind, JobUpdate, Worker};
+use crate::agent::{AgentCommand, AgentRequest, Dispatch, JobKind, JobPhase, JobUpdate, Worker};
 use crate::command::{Command, Rejection, Reply};
 use crate::deadline::Due;
 use crate::encoding::digest;
@@ -39,7 +38,14 @@ impl State {
                 for name in [&id.0, &pool.agent_name, &pool.deployment, &pool.namespace] {
                     limit::check_name("bytes of an agent's name", name)?;
                 }
-                limit::check("workers", self.agents.workers.len() + 1, limit::WORKERS_MAX)?;
+                if self.agents.workers.len() >= limit::WORKERS_MAX {
+                    let own = self
+                        .agents
+                        .workers
+                        .values()
+                        .filter(|one| self.nodes.contains_key(&one.node));
+                    limit::check("workers", own.count() + 1, limit::WORKERS_MAX)?;
+                }
                 if !self.is_connected(worker) {
                     return Err(Rejection::NodeNotFound);
                 }
@@ -318,10 +324,19 @@ impl State {
             [old, new].map(|dispatch| dispatch.map(|one| one.jobs.clone()).unwrap_or_default());
         for (number, old, new) in changes(&old, &new) {
             let key = || (room.clone(), id.clone(), *number);
-            match (old, new) {
-                (None, _) => _ = self.agents.jobs.insert(*number, key()),
-                (_, None) => _ = self.agents.jobs.remove(number),
-                _ => {}
+            match new {
+                Some(new) => self.agents.jobs.insert(*number, (key(), Arc::clone(new))),
+                None => self.agents.jobs.remove(number),
+            };
+            let [was_pending, pending] =
+                [old, new].map(|job| job.filter(|job| job.phase == JobPhase::Pending));
+            if let Some(job) = was_pending {
+                self.agents.pending.remove(&(job.pool.clone(), *number));
+            }
+            if let Some(job) = pending {
+                self.agents
+                    .pending
+                    .insert((job.pool.clone(), *number), room.clone());
             }
             for (job, is_new) in [(old, false), (new, true)] {
                 let Some((job, worker)) = job.and_then(|job| Some((job, job.worker()?))) else {
@@ -348,20 +363,27 @@ impl State {
         new: Option<Arc<Worker>>,
     ) -> bool {
         let agents = &mut self.agents;
-        let old = if let Some(new) = &new {
-            context.schedules_all |= !new.load.is_full
-                && !agents
-                    .workers
-                    .values()
-                    .any(|one| one.pool == new.pool && !one.load.is_full);
-            agents.workers.insert(id.clone(), Arc::clone(new))
+        if let Some(new) = &new {
+            match agents.pools.get(&new.pool) {
+                // Any dispatch may need a job for a new pool.
+                None => context.schedules_all = true,
+                Some(pool) if !new.load.is_full && pool.values().all(|one| one.load.is_full) => {
+                    let waiting = agents
+                        .pending
+                        .range((new.pool.clone(), 0)..=(new.pool.clone(), u64::MAX));
+                    context
+                        .to_schedule
+                        .extend(waiting.map(|(_, room)| room.clone()));
+                }
+                Some(_) => {}
+            }
         } else {
             let jobs = agents.assignments.get(id).into_iter().flat_map(Map::values);
             context
                 .to_schedule
                 .extend(jobs.map(|(room, ..)| room.clone()));
-            agents.workers.remove(id)
-        };
+        }
+        let old = agents.set_worker(id, new.as_ref());
         if old
             .as_ref()
             .xor(new.as_ref())
@@ -497,15 +519,13 @@ impl State {
             at < seen.after(AUTO_DISPATCH_GRACE_MS)
                 || self
                     .agents
-                    .workers
-                    .values()
-                    .any(|one| one.pool.agent_name.is_empty())
+                    .pools
+                    .get_min()
+                    .is_some_and(|(pool, _)| pool.agent_name.is_empty())
         })
     }
 
     fn schedule_rooms(&mut self, context: &mut Context<'_>) {
-        let workers = self.agents.workers.clone();
-        let pools: BTreeSet<_> = workers.values().map(|worker| &worker.pool).collect();
         for name in std::mem::take(&mut context.to_schedule) {
             let Some(room) = self.rooms.get(&name).cloned() else {
                 continue;
@@ -520,9 +540,7 @@ impl State {
                 }
                 let dispatch = match removal_time(&dispatch) {
                     Some(due) => (context.at < due).then_some(dispatch),
-                    None => {
-                        Some(Scheduler::new(self, context, (&room, id), &dispatch).advance(&pools))
-                    }
+                    None => Some(Scheduler::new(self, context, (&room, id), &dispatch).advance()),
                 };
                 self.put_dispatch(context, &name, id, dispatch);
             }

@@ -76,10 +76,10 @@ impl<'a, 'events> Scheduler<'a, 'events> {
     }
 
     /// Creates missing jobs, and advances the phase of every job.
-    pub(super) fn advance(mut self, pools: &BTreeSet<&Pool>) -> Dispatch {
+    pub(super) fn advance(mut self) -> Dispatch {
         let room = self.room;
         let request = Arc::clone(&self.dispatch.request);
-        for pool in pools.iter().filter(|pool| request.is_for(pool)) {
+        for pool in self.state.agents.pools_for(&request) {
             if pool.kind == JobKind::Room {
                 if self.dispatch.replaced_at.is_none() {
                     self.add(pool, None);
@@ -365,11 +365,11 @@ impl<'a, 'events> Scheduler<'a, 'events> {
     fn candidates(&self, job: &Job) -> impl Iterator<Item = (&'a WorkerId, &'a Arc<Worker>)> {
         self.state
             .agents
-            .workers
-            .iter()
-            .filter(move |(id, worker)| {
-                worker.pool == job.pool && !worker.load.is_full && !job.tried.contains(*id)
-            })
+            .pools
+            .get(&job.pool)
+            .into_iter()
+            .flatten()
+            .filter(move |(id, worker)| !worker.load.is_full && !job.tried.contains(*id))
     }
 
     /// Offers a job to the least loaded agent worker, preferring the local region.

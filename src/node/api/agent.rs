@@ -127,6 +127,7 @@ impl WorkerTask {
             reports,
             ..
         } = self;
+        shared.sessions.hub.workers().unregister(&id);
         let closing = async move { close(&mut socket, close_code::ERROR, &reason).await };
         let removing = async {
             // Commit pending job updates before unregistering the agent worker, because they would
@@ -230,6 +231,12 @@ impl WorkerTask {
     /// if a pong takes 2 s.
     async fn serve(&mut self, mut session: WorkerSession) -> anyhow::Result<Infallible> {
         let group = self.shared.group.clone();
+        let wakeup = self
+            .shared
+            .sessions
+            .hub
+            .workers()
+            .register(session.id.clone());
         let mut ping_at = Instant::now() + PING_AFTER;
         let mut pings = 0;
         // Holds the load update in flight, if any.
@@ -279,7 +286,7 @@ impl WorkerTask {
                         self.execute(step).await?;
                     }
                 },
-                () = group.wait_for(|state| session.has_job_changes(state) || !state.agents.workers.contains_key(&session.id)) => {}
+                () = wakeup.notified() => {}
                 Some(_) = load_update.join_next() => {}
                 () = sleep_until(ping_at) => {
                     ensure!(pings < PINGS_MAX, "the worker answers no ping");

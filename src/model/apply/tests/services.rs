@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::agent::{AgentCommand, Job, JobPhase, JobUpdate, Load};
+use crate::encoding::{decode_snapshot, encode_snapshot};
 use crate::fixture::services::{
     add_worker, configure, dispatch, forward, jobs, join_of_agent, queued, remove, report, setup,
     webhook,
@@ -104,6 +105,42 @@ fn agent_job_is_not_retried_after_an_administrator_removes_the_agent() {
     let mut replica = Replica::with_agent();
     replica.all([disconnect("w1"), remove("r", "agent")]);
     assert_eq!(replica.job().phase, JobPhase::Succeeded);
+}
+
+#[test]
+fn change_affects_only_the_workers_of_its_jobs_and_removed_ones() {
+    let mut replica = Replica::with_job();
+    let set_full = |is_full| {
+        AgentCommand::SetLoad(
+            "w2".into(),
+            Load {
+                is_full,
+                ..Load::default()
+            },
+        )
+        .into()
+    };
+    for (command, expected) in [
+        (join("r", "b", 3), vec![]),
+        (set_full(true), vec![]),
+        (disconnect("w1"), vec!["w1"]),
+        (set_full(false), vec!["w2"]),
+        (Command::DeleteRoom { room: "r".into() }, vec!["w2"]),
+        (disconnect("w2"), vec!["w2"]),
+    ] {
+        let before = replica.state.clone();
+        replica.done(command);
+        replica.advance_ms(1_000);
+        replica.done(Command::Expire);
+        let affected = replica.state.agents.affected_since(&before.agents);
+        let mut affected: Vec<_> = affected.map(|id| id.as_str()).collect();
+        affected.dedup();
+        assert_eq!(affected, expected);
+        assert_eq!(
+            decode_snapshot(&encode_snapshot(&replica.state)).as_ref(),
+            Ok(&replica.state)
+        );
+    }
 }
 
 #[test]
