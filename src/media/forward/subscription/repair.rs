@@ -44,7 +44,7 @@ pub struct SentPacket<'a> {
 /// The repair state of one audio stream. Sequence numbers are outbound and extended.
 #[derive(Default)]
 pub(super) struct AudioRepair {
-    /// The part of [`Subscription::bytes`] that repairs have used, or that has lapsed.
+    /// The part of [`Subscription::bytes`] that repairs have used, or that has expired.
     spent: u64,
     copied_up_to: u64,
     nacked_up_to: u64,
