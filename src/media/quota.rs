@@ -15,11 +15,7 @@ pub(crate) fn cost(compound: &[u8]) -> u32 {
     let mut cost = 1;
     for packet in rtcp::packets(compound) {
         cost += match packet {
-            Ok(Packet::Nack { pairs, .. }) => {
-                let mut missing = 0;
-                pairs.sequences().for_each(|_| missing += 1);
-                missing
-            }
+            Ok(Packet::Nack { pairs, .. }) => pairs.sequences().count() as u32,
             Ok(Packet::SenderReport { blocks, .. } | Packet::ReceiverReport { blocks, .. }) => {
                 1 + blocks.count() as u32
             }

@@ -116,7 +116,7 @@ pub(super) enum IceChange {
 /// Maximum number of validated client addresses. The least recently checked is evicted.
 const REMOTES_MAX: usize = 8;
 /// Firefox nominates every pair that it checks, and uses the one with the highest priority (RFC 5245
-/// §8.1.1.2). For this long, no other nomination replaces that of a direct UDP pair.
+/// §8.1.1.2). For this long, a nominated TCP or TURN pair does not replace a direct UDP pair.
 const NOMINATION_WINDOW: Duration = Duration::from_secs(3);
 /// Maximum number of local ufrag/password pairs that are valid at once. Each unfinished ICE restart
 /// adds a pair.

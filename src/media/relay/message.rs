@@ -741,7 +741,7 @@ mod tests {
 
         #[test]
         fn relay_message_parser_never_panics_on_arbitrary_bytes(
-            kind in 0_u8..11, mut bytes in proptest::collection::vec(any::<u8>(), 0..120)
+            kind in 0..=PARITY + 1, mut bytes in proptest::collection::vec(any::<u8>(), 0..120)
         ) {
             let _ = parse(&bytes);
             if let Some(first) = bytes.first_mut() {
