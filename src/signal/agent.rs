@@ -473,11 +473,10 @@ impl WorkerSession {
     /// Handles a job status update. Terminates an attempt that a retry has superseded. Other
     /// unknown jobs continue, because development tools start jobs without a dispatch.
     fn report(&mut self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
-        let runs = update == JobUpdate::Running;
         let Some(JobView { job, .. }) = state.job(&id) else {
-            return (runs && state.is_superseded(&id))
-                .then(|| Step::Send(Box::new(termination(&id))));
+            return terminate_if_superseded(state, &id, &update).map(Step::Send);
         };
+        let runs = update == JobUpdate::Running;
         if !runs {
             self.released.insert(id.clone());
         }
@@ -494,8 +493,75 @@ impl WorkerSession {
     }
 }
 
+/// Returns the reply for a worker whose `command` was rejected. The session had judged the report by a
+/// state that was behind the log. `state` must include the cause of the rejection.
+#[must_use]
+pub fn reply_to_rejected(state: &State, command: &AgentCommand) -> Option<Box<Message>> {
+    let AgentCommand::UpdateJob(_, id, update) = command else {
+        return None;
+    };
+    terminate_if_superseded(state, id, update)
+}
+
+fn terminate_if_superseded(state: &State, id: &JobId, update: &JobUpdate) -> Option<Box<Message>> {
+    (*update == JobUpdate::Running && state.is_superseded(id)).then(|| Box::new(termination(id)))
+}
+
 fn termination(id: &JobId) -> Message {
     Message::Termination(proto::JobTermination {
         job_id: id.to_string(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_model::command::{Command, LoggedCommand};
+    use flotilla_model::fixture::node;
+    use flotilla_model::fixture::services::{add_worker, dispatch, jobs, report};
+    use flotilla_model::id::RequestId;
+
+    use super::*;
+
+    fn apply(state: &mut State, at: u64, command: Command) -> bool {
+        let entry = LoggedCommand {
+            at: UnixMillis(at),
+            request: RequestId(u128::from(state.revision.0) + 1),
+            command,
+            origin: None,
+        };
+        state.apply(&entry).result.is_ok()
+    }
+
+    #[test]
+    fn rejected_claim_terminates_an_attempt_that_was_superseded_meanwhile() {
+        let mut state = State::default();
+        for command in [
+            Command::PutNode(node(1)),
+            add_worker("w1", &node(1)),
+            dispatch("r"),
+            add_worker("w2", &node(1)),
+        ] {
+            assert!(apply(&mut state, 1, command));
+        }
+        let job = jobs(&state).remove(0);
+        let claim = AgentCommand::UpdateJob("w2".into(), job.id(), JobUpdate::Running);
+        assert!(apply(
+            &mut state,
+            1,
+            report("w1", &job, JobUpdate::Accepted("agent".into()))
+        ));
+        assert_eq!(reply_to_rejected(&state, &claim), None);
+
+        assert!(apply(
+            &mut state,
+            1,
+            AgentCommand::RemoveWorker("w1".into()).into()
+        ));
+        assert!(apply(&mut state, 60_000, Command::Expire));
+        assert!(!apply(&mut state, 60_000, claim.clone().into()));
+        assert_eq!(
+            reply_to_rejected(&state, &claim),
+            Some(Box::new(termination(&job.id())))
+        );
+    }
 }

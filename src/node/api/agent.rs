@@ -305,9 +305,11 @@ impl WorkerTask {
                 ensure!(self.reports.len() < REPORTS_MAX, "too many reports at once");
                 let shared = self.shared.clone();
                 self.reports.spawn(async move {
-                    match propose(&shared, command).await {
+                    match propose(&shared, command.clone()).await {
                         Ok(()) => Ok(applied),
-                        Err(ProposeError::Rejected(_)) => Ok(None),
+                        Err(ProposeError::Rejected(_)) => {
+                            Ok(agent::reply_to_rejected(&shared.group.state(), &command))
+                        }
                         Err(error) => Err(error),
                     }
                 });

@@ -299,7 +299,8 @@ class BareWorker:
         await self.line.send_bytes(agent.WorkerMessage(**message).SerializeToString())
 
     async def expect(self, kind):
-        message = agent.ServerMessage.FromString(await self.line.receive_bytes(timeout=30))
+        # Each ping of the server restarts aiohttp's own timeout.
+        message = agent.ServerMessage.FromString(await asyncio.wait_for(self.line.receive_bytes(), 30))
         assert message.WhichOneof("message") == kind
         return getattr(message, kind)
 
@@ -376,7 +377,7 @@ def test_agent_dispatch_tolerates_declining_and_faulty_workers(room):
                 with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
                     await http.ws_connect(f"{cluster.url(1)}/{path}?access_token={jwt}")
             await faulty.line.send_str("nonsense")
-            assert "could not be decoded" in (await faulty.line.receive(timeout=30)).extra
+            assert "could not be decoded" in (await asyncio.wait_for(faulty.line.receive(), 30)).extra
             await healthy.send(ping={"timestamp": 7})
             assert (await healthy.expect("pong")).last_timestamp == 7
 

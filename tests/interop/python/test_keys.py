@@ -50,7 +50,7 @@ def cluster():
 async def response(socket, *kinds):
     """Returns the next `SignalResponse` whose message type is in `kinds`."""
     while True:
-        message = rtc.SignalResponse.FromString(await socket.receive_bytes(timeout=20))
+        message = rtc.SignalResponse.FromString(await asyncio.wait_for(socket.receive_bytes(), 20))
         if message.WhichOneof("message") in kinds:
             return message
 
@@ -75,7 +75,7 @@ def test_config_limits_reject_oversized_names_metadata_and_requests(cluster, roo
         async def register(name):
             worker = await http.ws_connect(f"{cluster.url(1)}/agent?access_token={signed(video={'agent': True})}")
             await worker.send_bytes(agent.WorkerMessage(register={"agent_name": name}).SerializeToString())
-            return (await worker.receive(timeout=20)).type
+            return (await asyncio.wait_for(worker.receive(), 20)).type
 
         async with aiohttp.ClientSession() as http:
             socket = await http.ws_connect(f"{cluster.url(1)}/rtc?access_token={token(room, 'anna')}")
