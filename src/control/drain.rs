@@ -94,8 +94,7 @@ impl Plan {
         self.requested
             .retain(|_, (_, at)| now.saturating_duration_since(*at) < RETRY_INTERVAL);
         let mut moves = Vec::new();
-        let rooms = state.rooms.values();
-        let rooms = rooms.filter(|room| room.homes.contains_key(&self.node));
+        let rooms = state.rooms_at(self.node);
         for (room, participant) in rooms.flat_map(|room| {
             let present = room.participants.at(self.node);
             present.map(move |participant| (room, participant))
@@ -159,8 +158,7 @@ pub fn has_successor(state: &State, node: NodeId) -> bool {
 /// Returns true if `node` serves no participant and no viewer.
 #[must_use]
 pub fn is_empty(state: &State, node: NodeId) -> bool {
-    let mut rooms = state.rooms.values();
-    !rooms.any(|room| room.is_served_by(node))
+    !state.has_clients_at(node)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use flotilla_model::State;
 use flotilla_model::encoding::encoded_len;
 use flotilla_model::export::{Batch, Key, Record};
 use flotilla_model::id::{NodeId, Region, Revision, UnixMillis};
+use flotilla_model::map::{Map, changes};
 use flotilla_model::region::{Bootstrap, Import};
 use thiserror::Error;
 
@@ -62,6 +63,10 @@ pub struct Mirror {
     records: BTreeMap<Key, Record>,
     /// Keys of changed records that have not yet been compared with this region's state.
     pending: BTreeSet<Key>,
+    /// Keys of the records that may have lost a merge, or whose local copy has changed since.
+    unsettled: BTreeSet<Key>,
+    /// The local state up to which `unsettled` covers the changes.
+    compared: State,
     retry_at: Option<Instant>,
 }
 
@@ -76,6 +81,8 @@ impl Mirror {
             changed: Revision(0),
             records: BTreeMap::new(),
             pending: BTreeSet::new(),
+            unsettled: BTreeSet::new(),
+            compared: State::default(),
             retry_at: None,
         }
     }
@@ -105,6 +112,7 @@ impl Mirror {
         }
         if batch.after == Revision(0) {
             self.records.clear();
+            self.unsettled.clear();
             self.compare_all(state);
         } else if batch.after != self.revision {
             return Err(BatchError::Gap {
@@ -131,11 +139,8 @@ impl Mirror {
         // them, because stale records would restore participants that have left.
         if self.retry_at.is_none_or(|at| at <= now) {
             self.retry_at = Some(now + RETRY_INTERVAL);
-            let lost = self
-                .records
-                .keys()
-                .filter(|key| may_have_lost(state, &self.region, key));
-            self.pending.extend(lost.cloned());
+            self.note_local_changes(state);
+            self.pending.append(&mut self.unsettled);
         }
         Ok(())
     }
@@ -180,6 +185,7 @@ impl Mirror {
     /// The previous `Import` must already be applied to `state`. `at` is the leader's wall clock
     /// time.
     pub fn next_import(&mut self, at: UnixMillis, state: &State) -> Option<Import> {
+        self.note_local_changes(state);
         let mut trial = state.clone();
         let mut records = Vec::new();
         let mut withdrawn = Vec::new();
@@ -192,7 +198,17 @@ impl Mirror {
             } else {
                 self.records.get(&key)
             };
-            if trial.try_import(at, &self.region, &key, record) {
+            let is_change = trial.try_import(at, &self.region, &key, record);
+            if self
+                .records
+                .get(&key)
+                .is_some_and(|known| may_have_lost(state, &self.region, known))
+            {
+                self.unsettled.insert(key.clone());
+            } else {
+                self.unsettled.remove(&key);
+            }
+            if is_change {
                 bytes += encoded_len(&(&key, record));
                 match record {
                     Some(record) => records.push(record.clone()),
@@ -209,6 +225,42 @@ impl Mirror {
             records,
             withdrawn,
         })
+    }
+
+    /// Schedules a retry for the records of the rooms and workers that have changed in this region.
+    fn note_local_changes(&mut self, state: &State) {
+        let before = std::mem::replace(&mut self.compared, state.clone());
+        let workers = changes(&before.agents.workers, &state.agents.workers);
+        let mut keys: Vec<_> = workers.map(|(id, ..)| Key::Worker(id.clone())).collect();
+        for (name, old, new) in changes(&before.rooms, &state.rooms) {
+            keys.extend([Key::Room(name.clone()), Key::Webhooks(name.clone())]);
+            let [
+                (old_participants, old_dispatches),
+                (participants, dispatches),
+            ] = [old, new].map(|room| {
+                room.map(|room| {
+                    (
+                        Map::clone(&room.participants),
+                        room.services.dispatches.clone(),
+                    )
+                })
+                .unwrap_or_default()
+            });
+            keys.extend(
+                changes(&old_participants, &participants)
+                    .map(|(identity, ..)| Key::Participant(name.clone(), identity.clone())),
+            );
+            keys.extend(
+                changes(&old_dispatches, &dispatches)
+                    .map(|(id, ..)| Key::Dispatch(name.clone(), id.clone())),
+            );
+        }
+        keys.retain(|key| {
+            self.records.get(key).is_some_and(|record| {
+                !matches!(key, Key::Participant(..)) || may_have_lost(state, &self.region, record)
+            })
+        });
+        self.unsettled.extend(keys);
     }
 
     /// Nodes that are not imported because another region uses their ids.
@@ -238,19 +290,41 @@ impl Mirror {
     }
 }
 
-fn may_have_lost(state: &State, region: &Region, key: &Key) -> bool {
-    match key {
-        Key::Participant(room, identity) => {
+/// Returns whether a later import of `record` may change the state, even if the record's room stays as it is.
+fn may_have_lost(state: &State, region: &Region, record: &Record) -> bool {
+    match record {
+        Record::Participant(room, participant) => {
             let present = state
                 .rooms
                 .get(room)
-                .and_then(|room| room.participants.get(identity));
+                .and_then(|room| room.participants.get(&participant.identity));
             present.is_none_or(|present| !present.presence.is_from(region))
         }
-        Key::Node(_) | Key::Room(_) | Key::Worker(_) | Key::Dispatch(..) | Key::Webhooks(_) => true,
-        Key::Region(_) | Key::Report | Key::Tombstone(_) | Key::Revocation(..) | Key::Entry(_) => {
-            false
+        Record::Room(header) => {
+            header.audience_nodes.is_some()
+                || state
+                    .rooms
+                    .get(&header.name)
+                    .is_none_or(|room| room.sid != header.sid)
         }
+        Record::Dispatch(room, id, _) => {
+            let known = state
+                .rooms
+                .get(room)
+                .and_then(|room| room.services.dispatches.get(id));
+            known.is_none_or(|known| known.imported_from.as_ref() != Some(region))
+        }
+        Record::Webhooks(room, webhooks) => state
+            .rooms
+            .get(room)
+            .is_none_or(|room| !webhooks.is_subset(&room.services.webhooks)),
+        Record::Worker(id, worker) => state.agents.workers.get(id) != Some(worker),
+        Record::Node(_) => true,
+        Record::Region(..)
+        | Record::Report(_)
+        | Record::Tombstone(..)
+        | Record::Revocation(..)
+        | Record::Entry(_) => false,
     }
 }
 

@@ -73,10 +73,7 @@ impl Orphans {
     ) -> Vec<Orphan> {
         let mut since = BTreeMap::new();
         let mut due = Vec::new();
-        for room in state.rooms.values() {
-            if !room.homes.contains_key(&self.node) {
-                continue;
-            }
+        for room in state.rooms_at(self.node) {
             for participant in room.participants.at(self.node) {
                 if has_session(&room.name, &participant.sid) {
                     continue;

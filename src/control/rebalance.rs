@@ -106,8 +106,7 @@ impl Plan {
             let tried = (self.moved + self.stayed) as usize + self.moving.len();
             wanted = wanted.min((TRIALS as usize).saturating_sub(tried));
         }
-        let rooms = state.rooms.values();
-        let rooms = rooms.filter(|room| room.homes.contains_key(&self.node));
+        let rooms = state.rooms_at(self.node);
         let rooms = rooms.filter(|room| !is_small(state, room, 0, self.colocate_up_to));
         let served = rooms.flat_map(|room| {
             let here = room.participants.at(self.node);
@@ -178,14 +177,11 @@ impl Plan {
         if nodes.len() < 2 || !nodes.contains(&self.node) {
             return None;
         }
-        let mut all = 0u64;
-        let mut here = 0u64;
-        for (home, count) in state.rooms.values().flat_map(|room| &room.homes) {
-            if nodes.contains(home) {
-                all += u64::from(*count);
-                here += u64::from(*count) * u64::from(*home == self.node);
-            }
-        }
+        let all: u64 = nodes
+            .iter()
+            .map(|node| u64::from(state.participants_at(*node)))
+            .sum();
+        let here = u64::from(state.participants_at(self.node));
         let share = all as f64 / nodes.len() as f64;
         let most = if has_begun {
             share.ceil()

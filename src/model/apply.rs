@@ -23,6 +23,7 @@ mod participant;
 mod region;
 mod room;
 mod route;
+mod served;
 mod subscription;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -87,6 +88,9 @@ pub struct State {
     /// Index of all deadlines. It is derived from the other fields and not serialized.
     #[cbor(skip)]
     deadlines: Deadlines,
+    /// Derived index of the rooms by node.
+    #[cbor(skip)]
+    served: served::Served,
 }
 
 /// The result of applying one command.
@@ -463,13 +467,14 @@ impl State {
         Ok(Reply { version, outcome })
     }
 
-    /// Builds the derived indexes of a decoded state: deadlines, pools and job assignments.
+    /// Builds the derived indexes of a decoded state: deadlines, rooms by node, pools and job assignments.
     pub(crate) fn build_indexes(&mut self) {
         self.index_catalog();
         for (id, worker) in &self.agents.workers.clone() {
             self.agents.set_worker(id, Some(worker));
         }
         for (name, room) in &self.rooms.clone() {
+            self.served.change(name, &[], &served::shares(room));
             self.deadlines
                 .change(Due::Room(name.clone()), None, room.close_at);
             for (identity, participant) in room.participants.iter() {

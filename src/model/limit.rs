@@ -80,10 +80,10 @@ pub const REGIONS_MAX: usize = 32;
 pub const WITHDRAWN_MS: u64 = 20_000;
 /// How long a join in progress reserves a slot under the room's `max_participants` limit.
 pub const SEAT_MS: u64 = 10_000;
-/// Lifetime of an ended session's tombstone.
-pub const SESSION_TOMBSTONE_MS: u64 = 10 * 60 * 1000;
-/// Lifetime of a deleted room's tombstone.
-pub const ROOM_TOMBSTONE_MS: u64 = 24 * 60 * 60 * 1000;
+/// Lifetime of the tombstone of an ended session or a deleted room.
+pub const TOMBSTONE_MS: u64 = 10 * 60 * 1000;
+/// Lifetime of a room's tombstone that an unreachable region may have missed.
+pub const OUTAGE_TOMBSTONE_MS: u64 = 24 * 60 * 60 * 1000;
 /// Maximum number of cross-region write conflicts kept for operators.
 pub const CONFLICTS_MAX: usize = 100;
 /// Maximum number of bytes kept of a value that lost a cross-region write conflict.

@@ -341,20 +341,19 @@ impl State {
         self.nodes.values().chain(self.regions.nodes.values())
     }
 
-    /// Counts the participants that a region serves. Scans all rooms.
+    /// Counts the participants that a region serves.
     #[must_use]
     pub fn participants_in(&self, region: &Region) -> u32 {
-        let homes = self.rooms.values().flat_map(|room| &room.homes);
-        let inside =
-            homes.filter(|(home, _)| self.node(**home).is_some_and(|node| node.region == *region));
-        inside.map(|(_, count)| count).sum()
+        self.nodes_in(region)
+            .map(|node| self.participants_at(node.id))
+            .sum()
     }
 
-    /// Whether a region serves a participant or a viewer. Scans all rooms.
+    /// Whether a region serves a participant or a viewer.
     #[must_use]
     pub fn has_clients_in(&self, region: &Region) -> bool {
-        let mut nodes = self.rooms.values().flat_map(|room| room.nodes());
-        nodes.any(|id| self.node(id).is_some_and(|node| node.region == *region))
+        self.nodes_in(region)
+            .any(|node| self.has_clients_at(node.id))
     }
 
     /// Builds the command that initializes the new region `own`. The command lists the cluster's

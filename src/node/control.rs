@@ -198,12 +198,10 @@ impl Follower {
 
     fn count(&self, state: &State) {
         let mut rooms = 0;
-        let mut participants = 0;
+        let participants = i64::from(state.participants_at(self.node));
         let mut published = [0; 2];
-        for room in state.rooms.values() {
-            let here = room.homes.get(&self.node).copied().unwrap_or(0);
-            rooms += i64::from(room.is_served_by(self.node));
-            participants += i64::from(here);
+        for room in state.rooms_at(self.node) {
+            rooms += 1;
             for (publisher, track) in room.tracks() {
                 if publisher.home == self.node {
                     published[track.kind as usize] += 1;

@@ -320,13 +320,10 @@ impl FailureDetector {
 /// Returns whether declaring the node lost would change the replicated state.
 fn is_loss(state: &State, node: NodeId) -> bool {
     let serves = || {
-        let mut rooms = state.rooms.values();
-        rooms.any(|room| {
-            room.homes.contains_key(&node)
-                && room
-                    .participants
-                    .at(node)
-                    .any(|one| !state.awaits_home(one))
+        state.rooms_at(node).any(|room| {
+            room.participants
+                .at(node)
+                .any(|one| !state.awaits_home(one))
         })
     };
     match state.nodes.get(&node) {

@@ -164,12 +164,10 @@ impl Liveness {
     }
 }
 
-/// Returns true if no node of this region serves a participant. The cost is linear in the number of
-/// rooms.
+/// Returns true if no node of this region serves a participant or a viewer.
 #[must_use]
 pub fn is_idle(state: &State) -> bool {
-    let mut homes = state.rooms.values().flat_map(|room| room.nodes());
-    !homes.any(|home| state.nodes.contains_key(&home))
+    !state.nodes.keys().any(|node| state.has_clients_at(*node))
 }
 
 /// Returns whether it is the turn of `own` to ping `other`. The two nodes swap turns every

@@ -269,6 +269,62 @@ fn room_closed_by_other_regions_returns_after_a_partition_but_not_after_a_region
 }
 
 #[test]
+fn mirror_retries_only_the_records_that_the_local_state_has_lost() {
+    let mut sites = regions_with_participant();
+    let mut now = Instant::now();
+    let name = sites[0].name.clone();
+    let unchanged = sites[0]
+        .state
+        .export_since(&sites[0].state)
+        .expect("has regions");
+    let mut retry = |site: &mut Site| {
+        now += RETRY_INTERVAL;
+        site.import(now, &name, unchanged.clone())
+            .expect("is taken")
+    };
+    assert_eq!(retry(&mut sites[1]), 0);
+    let unsettled = &sites[1].mirrors[&name].unsettled;
+    assert!(
+        unsettled.iter().all(|key| matches!(key, Key::Node(_))),
+        "{unsettled:?}"
+    );
+
+    sites[1].done(RegionCommand::Evict(name.clone()));
+    sites[1].clock.0 += 3_600_000;
+    sites[1].done(Command::Expire);
+    assert!(sites[1].state.rooms.is_empty());
+    assert_eq!(retry(&mut sites[1]), 1);
+    assert!(sites[1].participant("r", "a").is_some());
+}
+
+#[test]
+fn deletion_is_remembered_for_a_day_only_if_a_region_may_have_missed_it() {
+    let delete = || Command::DeleteRoom { room: "r".into() };
+    let silence = || {
+        Command::from(RegionCommand::Report(Report {
+            silent: ["r0".into()].into(),
+            ..Report::default()
+        }))
+    };
+    for (commands, minutes) in [
+        (vec![delete()], 10),
+        (vec![silence(), delete()], 24 * 60),
+        (vec![delete(), silence()], 24 * 60),
+    ] {
+        let site = &mut regions_with_participant()[1];
+        commands.into_iter().for_each(|command| site.done(command));
+        for (minutes, is_remembered) in [(minutes - 1, true), (3, false)] {
+            site.clock.0 += minutes * 60_000;
+            site.done(Command::Expire);
+            assert_eq!(
+                site.state.deleted_up_to(&"r".into()).is_some(),
+                is_remembered
+            );
+        }
+    }
+}
+
+#[test]
 fn region_rejects_an_export_that_skips_revisions_is_stale_or_is_from_the_wrong_raft_group() {
     let mut sites = regions_with_participant();
     let now = Instant::now();

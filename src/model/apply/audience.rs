@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::edit::Edit;
 use super::join::{check_limits, participant};
 use super::participant::participant_reply;
+use super::served::shares;
 use super::{Context, State, done};
 use crate::command::{Command, Join, Rejection, Reply};
 use crate::data_track::DataTrackChange;
@@ -264,6 +265,7 @@ impl Room {
         *room.homes.entry(viewer.home).or_default() += 1;
         let mut state = State::default();
         let mut events = Vec::new();
+        state.served.change(&self.name, &[], &shares(&room));
         state.rooms.insert(self.name.clone(), Arc::new(room));
         let mut reply = state.run(&mut Context::new(at, &mut events), command)?;
         reply.version = self.version;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::served::{Served, Shares, shares};
 use super::{Context, State};
 use crate::deadline::{Deadlines, Due};
 use crate::event::{Event, RoomEvent};
@@ -18,6 +19,8 @@ pub(super) struct Edit<'a> {
     pub(super) room: &'a mut Room,
     pub(super) routes_changed: bool,
     deadlines: &'a mut Deadlines,
+    served: &'a mut Served,
+    shares_before: Shares,
     at: UnixMillis,
     epoch: Option<Epoch>,
     changes: Vec<RoomEvent>,
@@ -32,6 +35,8 @@ impl State {
         let room = Arc::make_mut(room);
         room.version.0 += 1;
         Edit {
+            shares_before: shares(room),
+            served: &mut self.served,
             room,
             routes_changed: false,
             deadlines: &mut self.deadlines,
@@ -50,6 +55,8 @@ impl Edit<'_> {
         if self.routes_changed {
             self.changes.push(RoomEvent::RoutesChanged);
         }
+        self.served
+            .change(&self.room.name, &self.shares_before, &shares(self.room));
         let version = self.room.version;
         let events = self.changes.into_iter().map(|change| Event::Room {
             room: self.room.name.clone(),

@@ -304,8 +304,7 @@ impl State {
     ) {
         self.remove_audience_nodes(context, &[home].into());
         let moves: Vec<(RoomName, Vec<_>)> = self
-            .rooms
-            .values()
+            .rooms_at(home)
             .filter(|room| room.homes.contains_key(&home))
             .map(|room| {
                 let served = room
@@ -335,8 +334,7 @@ impl State {
     /// Removes all participants of the node `home`.
     fn remove_all_at(&mut self, context: &mut Context<'_>, home: NodeId, reason: LeaveReason) {
         let rooms: Vec<(RoomName, Vec<Identity>)> = self
-            .rooms
-            .values()
+            .rooms_at(home)
             .filter(|room| room.homes.contains_key(&home))
             .map(|room| {
                 let served = room.participants.at(home).map(|p| p.identity.clone());

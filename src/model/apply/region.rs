@@ -73,6 +73,13 @@ impl State {
                 status,
             } => self.set_status(context, region, *term, *status)?,
             RegionCommand::Report(report) => {
+                if report
+                    .silent
+                    .iter()
+                    .any(|region| !self.regions.is_silent(region))
+                {
+                    self.extend_room_tombstones(context.at);
+                }
                 if let Some(own) = self.regions.own_name().cloned() {
                     self.regions.reports.insert(own, Arc::new(report.clone()));
                 }
@@ -433,13 +440,40 @@ impl State {
             }
             _ => return,
         };
+        let lifetime_ms = if regions
+            .others()
+            .any(|(other, _)| regions.is_unreachable(other))
+        {
+            limit::OUTAGE_TOMBSTONE_MS
+        } else {
+            limit::TOMBSTONE_MS
+        };
         let tombstone = Tombstone {
             created_at: room.created_at,
             rejoins: 0,
             reason,
-            until: expiry(at, limit::ROOM_TOMBSTONE_MS),
+            until: expiry(at, lifetime_ms),
         };
         self.put_tombstone(&subject, tombstone);
+    }
+
+    /// Keeps the recent deletions for a region that has become silent, and may have missed them.
+    fn extend_room_tombstones(&mut self, at: UnixMillis) {
+        let until = expiry(at, limit::OUTAGE_TOMBSTONE_MS);
+        for (subject, tombstone) in &self.regions.tombstones.clone() {
+            if matches!(subject, Subject::Room(_))
+                && tombstone.until <= expiry(at, 2 * limit::TOMBSTONE_MS)
+            {
+                self.end_tombstone(subject);
+                self.put_tombstone(
+                    subject,
+                    Tombstone {
+                        until,
+                        ..*tombstone
+                    },
+                );
+            }
+        }
     }
 
     fn put_session_tombstone(
@@ -460,7 +494,7 @@ impl State {
                     u8::MAX
                 },
                 reason,
-                until: expiry(at, limit::SESSION_TOMBSTONE_MS),
+                until: expiry(at, limit::TOMBSTONE_MS),
             };
             self.put_tombstone(&session_of(room, participant, term), tombstone);
         }

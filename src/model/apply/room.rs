@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::served::shares;
 use super::{Context, State, done};
 use crate::command::{CreateRoom, Outcome, Rejection, Reply};
 use crate::deadline::Due;
@@ -114,6 +115,7 @@ impl State {
         edit.routes_changed = false;
         let version = edit.finish(context);
         if let Some(room) = self.rooms.remove(name) {
+            self.served.change(name, &shares(&room), &[]);
             self.end_dispatches(context, &room);
             context.events.push(Event::Room {
                 room: name.clone(),

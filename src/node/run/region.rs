@@ -357,6 +357,7 @@ async fn observe(
     metrics: Arc<Metrics>,
 ) -> anyhow::Result<()> {
     let mut interval = tokio::time::interval(OBSERVE_INTERVAL);
+    let mut observed = Arc::default();
     loop {
         interval.tick().await;
         let status = group.status();
@@ -373,8 +374,9 @@ async fn observe(
         );
         set("revision", status.revision.0);
         set("snapshot_retries", group.health().retries);
-        metrics.observe_regions(&group.state());
-        metrics.services.observe(group.time(), &group.state());
+        let before = std::mem::replace(&mut observed, group.state());
+        metrics.observe_regions(&observed);
+        metrics.services.observe(group.time(), &before, &observed);
         let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
         let mut links = Vec::new();
         let loads = shards.handles().iter().map(|shard| shard.load_percent());

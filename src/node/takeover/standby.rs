@@ -136,7 +136,7 @@ impl Takeover {
         {
             return;
         }
-        for room in state.rooms.values() {
+        for room in state.rooms_at(home) {
             for encoder in room
                 .participants
                 .at(home)

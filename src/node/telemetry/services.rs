@@ -4,8 +4,18 @@
 use flotilla_model::State;
 use flotilla_model::agent::JobPhase;
 use flotilla_model::id::UnixMillis;
+use flotilla_model::map::changes;
+use flotilla_model::room::Room;
 
 use super::{Counters, Gauges, Registrar};
+
+const JOB_STATS: [&str; 5] = [
+    "dispatches_without_jobs",
+    "jobs_pending",
+    "jobs_running",
+    "jobs_detached",
+    "jobs_failed",
+];
 
 /// Webhook and agent metrics.
 pub struct ServiceMetrics {
@@ -43,25 +53,20 @@ impl ServiceMetrics {
         })
     }
 
-    /// Updates the gauges from `state`.
-    pub fn observe(&self, now: UnixMillis, state: &State) {
+    /// Updates the gauges from `state`. `before` is the state of the previous call, or an empty one.
+    pub fn observe(&self, now: UnixMillis, before: &State, state: &State) {
+        let mut differences = [0; JOB_STATS.len()];
+        for (_, old, new) in changes(&before.rooms, &state.rooms) {
+            old.inspect(|room| count_jobs(room, -1, &mut differences));
+            new.inspect(|room| count_jobs(room, 1, &mut differences));
+        }
+        for (what, difference) in JOB_STATS.into_iter().zip(differences) {
+            self.agents.with_label_values(&[what]).add(difference);
+        }
         let queues = || state.outbox.queues.values().map(|queue| &queue.events);
         let oldest = queues()
             .filter_map(|events| Some(events.values().next()?.at))
             .min();
-        let dispatches = state
-            .rooms
-            .values()
-            .flat_map(|room| room.services.dispatches.values());
-        let own: Vec<_> = dispatches
-            .filter(|one| one.imported_from.is_none())
-            .collect();
-        let jobs = |counts: fn(&JobPhase) -> bool| {
-            own.iter()
-                .flat_map(|one| one.jobs.values())
-                .filter(|job| counts(&job.phase))
-                .count()
-        };
         for (family, what, count) in [
             (
                 &self.outbox,
@@ -86,33 +91,32 @@ impl ServiceMetrics {
                     .filter(|one| state.nodes.contains_key(&one.node))
                     .count(),
             ),
-            (
-                &self.agents,
-                "dispatches_without_jobs",
-                own.iter().filter(|one| one.jobs.is_empty()).count(),
-            ),
-            (
-                &self.agents,
-                "jobs_pending",
-                jobs(|phase| matches!(phase, JobPhase::Pending | JobPhase::Offered(_))),
-            ),
-            (
-                &self.agents,
-                "jobs_running",
-                jobs(|phase| matches!(phase, JobPhase::Running(_))),
-            ),
-            (
-                &self.agents,
-                "jobs_detached",
-                jobs(|phase| matches!(phase, JobPhase::Detached(_))),
-            ),
-            (
-                &self.agents,
-                "jobs_failed",
-                jobs(|phase| matches!(phase, JobPhase::Failed(_))),
-            ),
         ] {
             family.with_label_values(&[what]).set(count as i64);
+        }
+    }
+}
+
+/// Adds `step` to a count of [`JOB_STATS`] for each dispatch and job that this region schedules in a room.
+fn count_jobs(room: &Room, step: i64, counts: &mut [i64; JOB_STATS.len()]) {
+    let [without_jobs, pending, running, detached, failed] = counts;
+    for dispatch in room
+        .services
+        .dispatches
+        .values()
+        .filter(|one| one.imported_from.is_none())
+    {
+        if dispatch.jobs.is_empty() {
+            *without_jobs += step;
+        }
+        for job in dispatch.jobs.values() {
+            match job.phase {
+                JobPhase::Pending | JobPhase::Offered(_) => *pending += step,
+                JobPhase::Running(_) => *running += step,
+                JobPhase::Detached(_) => *detached += step,
+                JobPhase::Failed(_) => *failed += step,
+                JobPhase::Succeeded => {}
+            }
         }
     }
 }

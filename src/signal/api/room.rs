@@ -4,6 +4,8 @@
 //! the resulting [`Call`] and then uses the types here to encode the response.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Outcome, ParticipantUpdate, Rejection, Reply};
@@ -136,7 +138,7 @@ pub struct Query {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum QueryKind {
-    Rooms(Vec<String>, RoomWriter),
+    Rooms(BTreeSet<RoomName>, RoomWriter),
     Participants(RoomName),
     Participant(RoomName, Identity),
 }
@@ -263,7 +265,10 @@ fn transfer(
 fn list_rooms(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_list)?;
     let body: proto::ListRoomsRequest = request.read()?;
-    Ok(request.read_state(QueryKind::Rooms(body.names, request.room_writer())))
+    Ok(request.read_state(QueryKind::Rooms(
+        body.names.into_iter().map(RoomName).collect(),
+        request.room_writer(),
+    )))
 }
 
 fn delete_room(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
@@ -515,13 +520,17 @@ impl Query {
         let format = self.format;
         Ok(match &self.kind {
             QueryKind::Rooms(names, writer) => {
-                let wanted = |room: &Room| {
-                    names.is_empty() || names.iter().any(|name| name == room.name.as_str())
+                let write = |room: &Arc<Room>| writer.room(room);
+                let rooms = if names.is_empty() {
+                    state.rooms.values().map(write).collect()
+                } else {
+                    names
+                        .iter()
+                        .filter_map(|name| state.rooms.get(name))
+                        .map(write)
+                        .collect()
                 };
-                let rooms = state.rooms.values().filter(|room| wanted(room));
-                format.write(&proto::ListRoomsResponse {
-                    rooms: rooms.map(|room| writer.room(room)).collect(),
-                })
+                format.write(&proto::ListRoomsResponse { rooms })
             }
             QueryKind::Participants(room) => {
                 let room = state.rooms.get(room);

@@ -1,0 +1,77 @@
+//! The index of rooms by node. A node's timers use it, so that their cost depends only on its own rooms.
+
+use std::sync::Arc;
+
+use super::State;
+use crate::id::{NodeId, RoomName};
+use crate::map::Map;
+use crate::room::Room;
+
+/// The nodes that serve one room, each with its number of logged participants.
+pub(super) type Shares = Vec<(NodeId, u32)>;
+
+pub(super) fn shares(room: &Room) -> Shares {
+    let count = |node| room.homes.get(&node).copied().unwrap_or(0);
+    room.nodes().map(|node| (node, count(node))).collect()
+}
+
+/// What each node of any region serves. A node without clients has no entry.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Served(Map<NodeId, NodeRooms>);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct NodeRooms {
+    names: Map<RoomName, ()>,
+    participants: u32,
+}
+
+impl Served {
+    /// Replaces the [`shares`] of a room.
+    pub(super) fn change(&mut self, room: &RoomName, old: &[(NodeId, u32)], new: &[(NodeId, u32)]) {
+        if old == new {
+            return;
+        }
+        for (node, count) in old.iter().filter(|share| !new.contains(share)) {
+            if let Some(served) = self.0.get_mut(node) {
+                served.names.remove(room);
+                served.participants -= count;
+                if served.names.is_empty() {
+                    self.0.remove(node);
+                }
+            }
+        }
+        for (node, count) in new.iter().filter(|share| !old.contains(share)) {
+            let served = self.0.entry(*node).or_default();
+            served.names.insert(room.clone(), ());
+            served.participants += count;
+        }
+    }
+}
+
+impl State {
+    /// Returns the rooms in which `node` serves a participant or a viewer, ordered by name.
+    pub fn rooms_at(&self, node: NodeId) -> impl Iterator<Item = &Arc<Room>> {
+        let names = self
+            .served
+            .0
+            .get(&node)
+            .into_iter()
+            .flat_map(|served| served.names.keys());
+        names.filter_map(|name| self.rooms.get(name))
+    }
+
+    /// Returns whether `node` serves a participant or a viewer.
+    #[must_use]
+    pub fn has_clients_at(&self, node: NodeId) -> bool {
+        self.served.0.contains_key(&node)
+    }
+
+    /// Counts the participants whose home is `node`. Viewers do not count.
+    #[must_use]
+    pub fn participants_at(&self, node: NodeId) -> u32 {
+        self.served
+            .0
+            .get(&node)
+            .map_or(0, |served| served.participants)
+    }
+}
