@@ -40,13 +40,41 @@ pub(crate) enum AppendOutcome {
     Invalid(String),
 }
 
-struct QueuedBatch {
+/// Commands of one node on their way into the leader's log.
+pub(crate) struct QueuedBatch {
+    pub(crate) from: NodeId,
+    pub(crate) commands: Vec<Bytes>,
+    /// Whether a busy leader may hold all of them briefly.
+    pub(crate) may_wait: bool,
+    pub(crate) outcome: oneshot::Sender<AppendOutcome>,
+}
+
+/// Queues a batch for a [`Forwarder`] or for [`crate::appender`]. The returned future resolves to its outcome.
+pub(crate) async fn enqueue(
+    queue: &mpsc::Sender<QueuedBatch>,
+    from: NodeId,
     commands: Vec<Bytes>,
-    outcome: oneshot::Sender<AppendOutcome>,
+    may_wait: bool,
+) -> impl Future<Output = AppendOutcome> + Send + use<> {
+    let (outcome, receiver) = oneshot::channel();
+    let queued = queue
+        .send(QueuedBatch {
+            from,
+            commands,
+            may_wait,
+            outcome,
+        })
+        .await;
+    async move {
+        match queued {
+            Ok(()) => receiver.await.unwrap_or(AppendOutcome::Unknown),
+            Err(_) => AppendOutcome::Refused,
+        }
+    }
 }
 
 pub(crate) struct Forwarder {
-    batches: mpsc::Sender<QueuedBatch>,
+    pub(crate) batches: mpsc::Sender<QueuedBatch>,
     task: JoinHandle<()>,
 }
 
@@ -69,21 +97,6 @@ impl Forwarder {
 
     pub(crate) fn is_open(&self) -> bool {
         !self.batches.is_closed()
-    }
-
-    /// Queues a batch for the leader. The returned future resolves to its outcome.
-    pub(crate) async fn send(
-        &self,
-        commands: Vec<Bytes>,
-    ) -> impl Future<Output = AppendOutcome> + Send + use<> {
-        let (outcome, receiver) = oneshot::channel();
-        let queued = self.batches.send(QueuedBatch { commands, outcome }).await;
-        async move {
-            match queued {
-                Ok(()) => receiver.await.unwrap_or(AppendOutcome::Unknown),
-                Err(_) => AppendOutcome::Refused,
-            }
-        }
     }
 }
 
@@ -138,6 +151,7 @@ impl Stream {
                     let request = proto::ProposeRequest {
                         sequence: self.sequence,
                         commands: batch.commands,
+                        may_wait: batch.may_wait,
                     };
                     if outgoing.send(request).await.is_err() {
                         return Err(Status::unavailable("the leader ended the stream"));

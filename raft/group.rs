@@ -3,7 +3,7 @@
 //! [`Group::start`] opens the storage and starts openraft, [`crate::proposer`], [`crate::reader`]
 //! and [`crate::maintenance`]. The group runs until [`Group::shutdown`] or the end of the runtime.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -15,26 +15,27 @@ use flotilla_model::encoding::{UpgradePending, encode_proposal, state_hash};
 use flotilla_model::id::{NodeId, RequestId, Revision, UnixMillis};
 use flotilla_storage::{Health, Identity, Storage};
 use openraft::async_runtime::WatchReceiver;
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::appender;
 use crate::blocking::blocking;
 use crate::channels::Channels;
 use crate::config::GroupConfig;
 use crate::envelope::{Cluster, Local};
 use crate::error::{BootstrapError, ProposeError, ReadError, StartError};
 use crate::feed::{Applied, Change, Feed, History, Lagged};
-use crate::forward::AppendOutcome;
+use crate::forward::{AppendOutcome, QueuedBatch};
 use crate::incarnation::{self, Generation};
 use crate::machine::{Machine, Progress, Raft};
 use crate::maintenance::Maintenance;
 use crate::network::{Addresses, Network};
 use crate::pending::{EncodedCommand, PENDING_MAX, Pending};
-use crate::proposer::{COMMAND_MAX, Driver, Leader, Timestamper, append};
+use crate::proposer::{COMMAND_MAX, Driver, Leader, Timestamper};
 use crate::reader::{PendingRead, READS_MAX, Reader};
 use crate::status::StateHash;
 use crate::stop::stopped;
-use crate::types::{Batch, Member, Metrics, StoredMembership, TypeConfig};
+use crate::types::{Member, Metrics, StoredMembership, TypeConfig};
 
 /// Timeout for the leadership transfer during shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -72,6 +73,9 @@ pub(crate) struct Core {
     /// Queue of request ids for the proposer task. Their commands are stored in `pending`.
     queue: mpsc::Sender<RequestId>,
     reads: mpsc::Sender<PendingRead>,
+    pub(crate) appender: mpsc::Sender<QueuedBatch>,
+    /// Wakes the task that serves [`Group::expedite`].
+    pub(crate) expedite: Notify,
 }
 
 /// Opens the storage. For tests, `FLOTILLA_PLANTED=no-fsync` deliberately injects a bug that skips
@@ -142,6 +146,7 @@ impl Group {
             channels,
             timeouts: Arc::new(config.timeouts()),
             addresses: Addresses::default(),
+            demand: Arc::default(),
         };
         let history = Arc::new(History::new());
         let pending = Arc::new(Pending::default());
@@ -158,6 +163,7 @@ impl Group {
             Arc::clone(&history),
             Arc::clone(&pending),
             Arc::clone(&progress),
+            Arc::clone(&network.demand),
             snapshots,
             storage.clone(),
         );
@@ -175,6 +181,7 @@ impl Group {
             .map_err(|error| StartError::Data(error.to_string()))?;
         let (queue, queued) = mpsc::channel(PENDING_MAX);
         let (reads, waiting) = mpsc::channel(READS_MAX);
+        let (appender, batches) = mpsc::channel(appender::QUEUE_MAX);
         let core = Arc::new(Core {
             stamp: Arc::new(Timestamper::new(config.clock.clone())),
             started_at: config.clock.now(),
@@ -194,7 +201,10 @@ impl Group {
             receiving: Mutex::default(),
             queue,
             reads,
+            appender,
+            expedite: Notify::new(),
         });
+        tokio::spawn(appender::run(Arc::clone(&core), batches));
         core.spawn(queued, waiting);
         Ok(Self { core, origin: None })
     }
@@ -354,12 +364,12 @@ impl Group {
         let Some(mut ticket) = core.pending.register(&item) else {
             return Err(ProposeError::Overloaded);
         };
-        let batch = Batch {
-            at: core.stamp.next(core.history.applied().at),
-            commands: vec![item.command],
-        };
+
         let written = async {
-            match append(&core.raft, batch).await.await {
+            match appender::append(core, vec![item.command], BTreeSet::new())
+                .await
+                .await
+            {
                 AppendOutcome::Applied => (&mut ticket.reply)
                     .await
                     .unwrap_or(Err(ProposeError::Stopped)),
@@ -405,7 +415,11 @@ impl Group {
                 max: COMMAND_MAX,
             });
         }
-        Ok(EncodedCommand { request, command })
+        Ok(EncodedCommand {
+            request,
+            command,
+            may_wait: entry.may_wait(),
+        })
     }
 
     /// Performs a linearizable read: the state includes every write acknowledged before this call.
@@ -437,14 +451,23 @@ impl Group {
         }
     }
 
-    /// Returns the latest locally applied state, which may be stale.
+    /// Returns the latest locally applied state, which may be stale. Even in a healthy region, changes
+    /// to the rooms of other nodes can be missing for 250 ms.
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         self.core.history.state()
     }
 
-    /// Waits until the locally applied state satisfies `is_met`.
+    /// Waits until the locally applied state satisfies `is_met`. If it must wait, it calls [`Self::expedite`] once.
     pub async fn wait_for(&self, mut is_met: impl FnMut(&State) -> bool) {
+        if !is_met(&self.state()) {
+            self.expedite();
+            self.watch_until(is_met).await;
+        }
+    }
+
+    /// Like [`Self::wait_for`], but asks nothing of the leader. It suits the leader's own tasks, and changes to local rooms.
+    pub async fn watch_until(&self, mut is_met: impl FnMut(&State) -> bool) {
         let mut applied = self.core.history.watch();
         // This cannot fail, because `self` keeps the watch channel's sender alive.
         let _ = applied.wait_for(|applied| is_met(&applied.state)).await;
@@ -563,20 +586,17 @@ impl Core {
         queued: mpsc::Receiver<RequestId>,
         waiting: mpsc::Receiver<PendingRead>,
     ) {
-        let history = Arc::clone(&self.history);
         let driver = Driver {
             raft: self.raft.clone(),
             network: self.network.clone(),
             pending: Arc::clone(&self.pending),
-            stamp: Arc::clone(&self.stamp),
-            applied_at: Arc::new(move || history.applied().at),
+            appender: self.appender.clone(),
             stop: self.stop.subscribe(),
         };
         tokio::spawn(driver.run(queued));
         tokio::spawn(follow_members(
             self.raft.clone(),
-            (self.config.node, self.local.incarnation),
-            self.network.addresses.clone(),
+            self.network.clone(),
             self.stop.subscribe(),
         ));
         let reader = Reader {
@@ -696,23 +716,22 @@ pub(crate) fn has_incarnation(members: &StoredMembership, node: NodeId, incarnat
     known.is_some_and(|known| known.incarnation == incarnation)
 }
 
-/// Watches the Raft membership and updates the members' addresses. Lets this node start elections
+/// Watches the Raft membership and updates the members' addresses and roles. Lets this node start elections
 /// only while the membership lists its current incarnation (data directory id).
 ///
 /// This rule matters when a node rejoins with a wiped disk and replays the log. An old membership
 /// may list that node as the only voter. The node could then elect itself and overwrite committed
 /// entries.
-async fn follow_members(
-    raft: Raft,
-    (node, incarnation): (NodeId, u64),
-    addresses: Addresses,
-    mut stop: watch::Receiver<bool>,
-) {
+async fn follow_members(raft: Raft, network: Network, mut stop: watch::Receiver<bool>) {
     let mut metrics = raft.server_metrics();
     loop {
-        let config = Arc::clone(&metrics.borrow_watched().membership_config);
-        addresses.set(config.membership().nodes());
-        let is_own = has_incarnation(&config, node, incarnation);
+        let role = metrics.borrow_watched().clone();
+        let config = &role.membership_config;
+        network.addresses.set(config.membership().nodes());
+        network
+            .demand
+            .set_members(role.state.is_leader().then(|| config.membership()));
+        let is_own = has_incarnation(config, network.local.node, network.local.incarnation);
         raft.runtime_config().elect(is_own);
         tokio::select! {
             () = stopped(&mut stop) => return,

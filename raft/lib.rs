@@ -7,14 +7,17 @@
 //! A node runs the [`Group`] of its region. The group calls peers through [`Channels`] and serves
 //! them through [`Groups::routes`]. Crates above this one do not use openraft directly.
 
+mod appender;
 mod autopilot;
 mod blocking;
 mod channels;
 mod clock;
 mod config;
 mod connector;
+mod demand;
 mod envelope;
 mod error;
+mod expedite;
 mod feed;
 mod forward;
 mod group;

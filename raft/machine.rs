@@ -15,6 +15,7 @@ use flotilla_model::State;
 use flotilla_model::command::LoggedCommand;
 use flotilla_model::encoding::{decode_entry, decode_snapshot, encode_snapshot};
 use flotilla_model::id::{RequestId, UnixMillis};
+use flotilla_model::interest::Interest;
 use flotilla_model::request::Requests;
 use flotilla_storage::{SnapshotStore, Storage};
 use futures_util::{Stream, StreamExt};
@@ -24,6 +25,7 @@ use prost::Message;
 use tonic::Status;
 
 use crate::blocking::blocking;
+use crate::demand::Demand;
 use crate::feed::{Applied, Change, History, SizedChange};
 use crate::pending::{CommandResult, Pending};
 use crate::proto;
@@ -101,6 +103,7 @@ pub(crate) struct Machine {
     history: Arc<History>,
     pending: Arc<Pending>,
     progress: Arc<Progress>,
+    demand: Arc<Demand>,
     snapshots: Snapshots,
     state: State,
     at: UnixMillis,
@@ -113,6 +116,8 @@ pub(crate) struct Machine {
 /// Changes and results of applied commands that readers and proposers cannot see yet.
 #[derive(Default)]
 struct Unpublished {
+    /// Whether an entry changes the leader or the membership.
+    has_raft_entry: bool,
     changes: Vec<SizedChange>,
     results: Vec<(RequestId, CommandResult)>,
     responders: Vec<openraft::storage::ApplyResponder<TypeConfig>>,
@@ -132,6 +137,7 @@ impl Machine {
         history: Arc<History>,
         pending: Arc<Pending>,
         progress: Arc<Progress>,
+        demand: Arc<Demand>,
         snapshots: SnapshotStore,
         storage: Storage,
     ) -> Self {
@@ -139,6 +145,7 @@ impl Machine {
             history,
             pending,
             progress,
+            demand,
             snapshots: Snapshots {
                 store: snapshots,
                 storage,
@@ -202,6 +209,17 @@ impl Machine {
     /// proposers read their own writes.
     fn publish(&self, unpublished: &mut Unpublished) {
         let state = unpublished.state(&self.history);
+        self.demand
+            .raise_interested(self.applied.map_or(0, |id| id.index), || {
+                let events = unpublished
+                    .changes
+                    .iter()
+                    .flat_map(|one| &one.change.events);
+                let mut interest = Interest::of(&self.history.state(), &state, events);
+                interest.is_global |= unpublished.has_raft_entry;
+                interest
+            });
+
         let applied = Applied {
             state,
             log_index: self.applied.map(|id| id.index),
@@ -248,6 +266,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             }
             self.applied = Some(entry.log_id);
+            unpublished.has_raft_entry |= !matches!(entry.payload, EntryPayload::Normal(_));
             unpublished.responders.extend(responder);
             if unpublished.results.len() >= UNPUBLISHED_MAX {
                 self.publish(&mut unpublished);

@@ -14,7 +14,7 @@ use crate::error::ProposeError;
 use crate::group::Group;
 use crate::interval::aligned_interval;
 use crate::stop::stopped;
-use crate::timers;
+use crate::{expedite, timers};
 
 /// Interval between checks for expired deadlines.
 const EXPIRE_TICK: Duration = Duration::from_millis(100);
@@ -33,6 +33,7 @@ impl Maintenance {
         tokio::select! {
             () = stopped(&mut stop) => {}
             () = timers::run(&self.group.core) => {}
+            () = expedite::run(&self.group.core) => {}
             () = self.announce() => {}
             () = self.expire() => {}
             () = self.snapshots() => {}

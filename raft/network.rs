@@ -25,12 +25,13 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::channels::{Channels, Lane};
+use crate::demand::{Demand, Need, Throttle};
 use crate::envelope::Local;
 use crate::proto;
 use crate::proto::consensus_client::ConsensusClient;
@@ -73,6 +74,7 @@ pub(crate) struct Network {
     pub(crate) channels: Channels,
     pub(crate) timeouts: Arc<Timeouts>,
     pub(crate) addresses: Addresses,
+    pub(crate) demand: Arc<Demand>,
 }
 
 /// The current address of each member, updated by the membership watcher. RPCs look addresses up
@@ -286,6 +288,7 @@ impl Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
+        let need = self.network.demand.watch(self.target);
         let Some(first) = requests.next().await else {
             return Ok(stream::empty().boxed());
         };
@@ -304,6 +307,9 @@ impl Connection {
             responses,
             in_flight,
             deadline: timeouts.append,
+            need,
+            throttle: Throttle::default(),
+            commit: None,
         };
         let this = &*self;
         Ok(stream::unfold(Some(pipeline), move |pipeline| async move {
@@ -331,6 +337,10 @@ struct Pipeline<S> {
     responses: Streaming<proto::AppendResponse>,
     in_flight: VecDeque<InFlight>,
     deadline: Duration,
+    need: watch::Receiver<Need>,
+    throttle: Throttle,
+    /// An unsent request without entries. Any later request replaces it.
+    commit: Option<AppendEntriesRequest<TypeConfig>>,
 }
 
 /// An unacknowledged append.
@@ -359,6 +369,15 @@ where
     /// Returns the next response, or `None` once the requests have ended and all are answered.
     async fn next(&mut self) -> Option<Result<AppendResult, Status>> {
         loop {
+            let now = Instant::now();
+            let need = *self.need.borrow_and_update();
+            if (self.requests.is_none() || !self.throttle.holds_commit(now, need))
+                && let Some(commit) = self.commit.take()
+                && let Err(status) = self.send(commit).await
+            {
+                return Some(Err(status));
+            }
+            let paused_until = self.throttle.paused_until(now, need);
             if self.requests.is_none() {
                 // Close the request stream, because no further appends will be sent.
                 self.outgoing = None;
@@ -379,24 +398,45 @@ where
                 () = sleep_until(overdue) => {
                     return Some(Err(Status::deadline_exceeded("append timed out")));
                 }
-                request = next(&mut self.requests), if has_capacity => match request {
+                request = next(&mut self.requests), if has_capacity && paused_until.is_none() => match request {
                     None => self.requests = None,
-                    Some(request) => {
-                        let append = InFlight::new(&request);
-                        let sent = match &self.outgoing {
-                            Some(outgoing) => outgoing.send(request.into()).await.is_ok(),
-                            None => false,
-                        };
-                        if !sent {
-                            // Sending failed, so read the response stream to obtain the error.
-                            let response = self.responses.message().await;
-                            return Some(self.handle_response(response));
-                        }
-                        self.in_flight.push_back(append);
-                    }
+                    Some(request) if request.entries.is_empty() => self.commit = Some(request),
+                    Some(request) => if let Err(status) = self.send(request).await {
+                        return Some(Err(status));
+                    },
                 },
+                Ok(()) = self.need.changed(), if paused_until.is_some() || self.commit.is_some() => {}
+                () = sleep_until(paused_until) => {}
             }
         }
+    }
+
+    /// Sends a request after the stream's first. Only one with entries awaits a response.
+    async fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) -> Result<(), Status> {
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+        let last = request
+            .entries
+            .last()
+            .map(|entry| entry.log_id)
+            .or(request.prev_log_id);
+        self.throttle
+            .sent(Instant::now(), index(last), index(request.leader_commit));
+        self.commit = None;
+        let is_commit_only = request.entries.is_empty();
+        if !is_commit_only {
+            self.in_flight.push_back(InFlight::new(&request));
+        }
+        if let Some(outgoing) = &self.outgoing {
+            let sending = outgoing.send(proto::AppendRequest {
+                is_commit_only,
+                ..request.into()
+            });
+            // Ignore a closed stream, because its responses end with the cause.
+            let _ = tokio::time::timeout(self.deadline, sending)
+                .await
+                .map_err(|_| Status::deadline_exceeded("the peer reads no appends"))?;
+        }
+        Ok(())
     }
 
     fn handle_response(
@@ -618,6 +658,7 @@ mod tests {
                 snapshot: Duration::from_secs(30),
             }),
             addresses: Addresses::default(),
+            demand: Arc::default(),
         };
         let member = Member {
             address: "n2:1".to_owned(),

@@ -33,6 +33,8 @@ type ProposeResult = Result<Reply, ProposeError>;
 pub(crate) struct EncodedCommand {
     pub(crate) request: RequestId,
     pub(crate) command: Bytes,
+    /// Whether a busy leader may hold the command briefly.
+    pub(crate) may_wait: bool,
 }
 
 #[derive(Default)]
@@ -50,14 +52,16 @@ struct Table {
 impl Table {
     fn remove(&mut self, request: &RequestId) -> Option<Proposal> {
         let removed = self.by_request.remove(request)?;
-        self.bytes -= removed.command.len();
+        self.bytes -= removed.item.command.len();
         Some(removed)
     }
 }
 
 struct Proposal {
     callers: Vec<oneshot::Sender<ProposeResult>>,
-    command: Bytes,
+    item: EncodedCommand,
+    /// Shared by the commands of the batch that was sent last. Its channel closes when none is pending.
+    batch: Option<Arc<oneshot::Sender<()>>>,
     /// Number of send attempts with an unknown outcome. Each may have appended the command to the
     /// leader's log.
     uncertain: u32,
@@ -108,7 +112,8 @@ impl Pending {
             *bytes += size;
             Proposal {
                 callers: Vec::with_capacity(1),
-                command: item.command.clone(),
+                item: item.clone(),
+                batch: None,
                 uncertain: 0,
                 was_refused: false,
                 acknowledged: None,
@@ -127,9 +132,7 @@ impl Pending {
     /// Returns the pending command with this request id, unless all its callers have stopped
     /// waiting.
     pub(crate) fn item(&self, request: RequestId) -> Option<EncodedCommand> {
-        let table = self.lock();
-        let command = table.by_request.get(&request)?.command.clone();
-        Some(EncodedCommand { request, command })
+        Some(self.lock().by_request.get(&request)?.item.clone())
     }
 
     /// Sends the result of each applied command to the callers that proposed it.
@@ -156,18 +159,22 @@ impl Pending {
     }
 
     /// Records a send attempt for each command, and drops commands whose callers have stopped
-    /// waiting.
-    pub(crate) fn sending(&self, items: &mut Vec<EncodedCommand>) {
+    /// waiting. The returned channel closes once none of the commands is pending.
+    pub(crate) fn sending(&self, items: &mut Vec<EncodedCommand>) -> oneshot::Receiver<()> {
+        let (batch, settled) = oneshot::channel();
+        let batch = Arc::new(batch);
         let mut waiting = self.lock();
         items.retain(|item| match waiting.by_request.get_mut(&item.request) {
             None => false,
             Some(entry) => {
                 entry.was_refused &= entry.uncertain == 0;
                 entry.uncertain += 1;
+                entry.batch = Some(Arc::clone(&batch));
                 entry.acknowledged = None;
                 true
             }
         });
+        settled
     }
 
     /// Records that the last send attempt failed without appending these commands to the log.
@@ -200,18 +207,15 @@ impl Pending {
         let mut waiting = self.lock();
         waiting
             .by_request
-            .iter_mut()
-            .filter(|(_, entry)| {
+            .values_mut()
+            .filter(|entry| {
                 entry
                     .acknowledged
                     .is_some_and(|at| now.duration_since(at) > age)
             })
-            .map(|(request, entry)| {
+            .map(|entry| {
                 entry.acknowledged = None;
-                EncodedCommand {
-                    request: *request,
-                    command: entry.command.clone(),
-                }
+                entry.item.clone()
             })
             .collect()
     }
@@ -277,6 +281,7 @@ mod tests {
     fn item(n: u128) -> EncodedCommand {
         EncodedCommand {
             request: RequestId(n),
+            may_wait: false,
             command: Bytes::from_static(b"c"),
         }
     }
@@ -333,7 +338,7 @@ mod tests {
             let play = async |steps: &str| {
                 for step in steps.chars() {
                     match step {
-                        's' => pending.sending(&mut vec![item(1)]),
+                        's' => _ = pending.sending(&mut vec![item(1)]),
                         'r' => pending.refused(&[item(1)]),
                         _ => pending.complete([(RequestId(1), done())].into_iter()),
                     }
@@ -366,6 +371,7 @@ mod tests {
         let pending = Arc::new(Pending::default());
         let large = |n| EncodedCommand {
             request: RequestId(n),
+            may_wait: false,
             command: Bytes::from(vec![0; PENDING_BYTES_MAX / 4]),
         };
         let mut tickets: Vec<_> = (0..4).filter_map(|n| pending.register(&large(n))).collect();

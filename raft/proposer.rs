@@ -1,6 +1,6 @@
 //! Batches proposals for the leader's log, and retries until they are applied locally or time out.
 //!
-//! Each Raft group has one driver task. On the leader, it appends each batch as one log entry. On a
+//! Each Raft group has one driver task. On the leader, it passes each batch to [`crate::appender`]. On a
 //! follower, it forwards the batch to the leader.
 //!
 //! This node's commands keep their order, unless the leader changes. Only a few batches are in
@@ -13,25 +13,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use flotilla_model::id::{NodeId, RequestId, UnixMillis};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::ClientWriteError;
-use openraft::impls::ProgressResponder;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::clock::Clock;
 use crate::error::ProposeError;
-use crate::forward::{AppendOutcome, Forwarder};
+use crate::forward::{AppendOutcome, Forwarder, QueuedBatch, enqueue};
 use crate::interval::aligned_interval;
 use crate::machine::Raft;
 use crate::network::Network;
 use crate::pending::{EncodedCommand, Pending};
 use crate::stop::stopped;
-use crate::types::{Batch, Member};
+use crate::types::Member;
 
 /// Maximum number of commands per log entry. Higher values mean fewer entries but more latency
 /// under load.
@@ -76,26 +73,6 @@ impl Timestamper {
     }
 }
 
-/// Submits a batch to the local openraft instance, in call order. The returned future resolves once
-/// the batch is applied or fails.
-pub(crate) async fn append(
-    raft: &Raft,
-    batch: Batch,
-) -> impl Future<Output = AppendOutcome> + Send + use<> {
-    let (responder, completed) = ProgressResponder::complete_only();
-    let submitted = raft.client_write_ff(batch, Some(responder)).await;
-    async move {
-        if submitted.is_err() {
-            return AppendOutcome::Refused;
-        }
-        match completed.await {
-            Ok(Ok(_)) => AppendOutcome::Applied,
-            Ok(Err(ClientWriteError::ForwardToLeader(_))) => AppendOutcome::Refused,
-            Ok(Err(_)) | Err(_) => AppendOutcome::Unknown,
-        }
-    }
-}
-
 struct CompletedBatch {
     items: Vec<EncodedCommand>,
     outcome: AppendOutcome,
@@ -130,8 +107,7 @@ pub(crate) struct Driver {
     pub(crate) raft: Raft,
     pub(crate) network: Network,
     pub(crate) pending: Arc<Pending>,
-    pub(crate) stamp: Arc<Timestamper>,
-    pub(crate) applied_at: Arc<dyn Fn() -> UnixMillis + Send + Sync>,
+    pub(crate) appender: mpsc::Sender<QueuedBatch>,
     pub(crate) stop: watch::Receiver<bool>,
 }
 
@@ -222,9 +198,10 @@ impl Running {
     /// Sends queued commands until the in-flight window is full.
     async fn dispatch(&mut self) {
         while self.may_send() {
-            let items = self.collect();
+            let mut items = self.collect();
+            let settled = self.driver.pending.sending(&mut items);
             if !items.is_empty() {
-                self.send(items).await;
+                self.send(items, settled).await;
             } else if self.ready.is_empty() {
                 return;
             }
@@ -242,7 +219,6 @@ impl Running {
             bytes += item.command.len();
             items.push(item);
         }
-        self.driver.pending.sending(&mut items);
         items
     }
 
@@ -257,41 +233,29 @@ impl Running {
         }
     }
 
-    async fn send(&mut self, items: Vec<EncodedCommand>) {
-        let commands: Vec<Bytes> = items.iter().map(|item| item.command.clone()).collect();
-        match &self.leader {
-            Leader::Unknown => self.complete(CompletedBatch {
-                items,
-                outcome: AppendOutcome::Refused,
-            }),
-            Leader::This => {
-                let at = self.driver.stamp.next((self.driver.applied_at)());
-                let outcome = append(&self.driver.raft, Batch { at, commands }).await;
-                self.in_flight.push(Box::pin(async move {
-                    CompletedBatch {
-                        items,
-                        outcome: outcome.await,
-                    }
-                }));
-            }
+    async fn send(&mut self, items: Vec<EncodedCommand>, settled: oneshot::Receiver<()>) {
+        let network = &self.driver.network;
+        let queue = match &self.leader {
+            Leader::Unknown | Leader::This => &self.driver.appender,
             Leader::Other(leader, member) => {
-                let forwarder = match &mut self.forwarder {
-                    Some(forwarder) if forwarder.is_open() => forwarder,
-                    slot => slot.insert(Forwarder::open(
-                        self.driver.network.clone(),
-                        *leader,
-                        member.clone(),
-                    )),
-                };
-                let outcome = forwarder.send(commands).await;
-                self.in_flight.push(Box::pin(async move {
-                    CompletedBatch {
-                        items,
-                        outcome: outcome.await,
-                    }
-                }));
+                self.forwarder.take_if(|forwarder| !forwarder.is_open());
+                let open = || Forwarder::open(network.clone(), *leader, member.clone());
+                &self.forwarder.get_or_insert_with(open).batches
             }
-        }
+        };
+        let commands = items.iter().map(|item| item.command.clone()).collect();
+        // A window of waiting batches would delay an urgent command.
+        let may_wait = self.in_flight.len() + 1 < WINDOW && items.iter().all(|item| item.may_wait);
+        let outcome = enqueue(queue, network.local.node, commands, may_wait).await;
+        let is_forwarded = self.leader != Leader::This;
+        self.in_flight.push(Box::pin(async move {
+            tokio::select! {
+                biased;
+                outcome = outcome => CompletedBatch { items, outcome },
+                // The leader reports success late, because this node usually sees it in its own log.
+                _ = settled, if is_forwarded => CompletedBatch { items: Vec::new(), outcome: AppendOutcome::Applied },
+            }
+}));
     }
 
     fn complete(&mut self, batch: CompletedBatch) {

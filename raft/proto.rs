@@ -173,6 +173,7 @@ impl From<AppendEntriesRequest<TypeConfig>> for AppendRequest {
             previous: request.prev_log_id.map(Into::into),
             committed: request.leader_commit.map(Into::into),
             entries: request.entries.into_iter().map(Into::into).collect(),
+            is_commit_only: false,
         }
     }
 }
@@ -393,6 +394,7 @@ mod tests {
             payload: None,
         };
         let request = AppendRequest {
+            is_commit_only: false,
             vote: Some(Vote::default()),
             previous: None,
             committed: None,

@@ -211,6 +211,7 @@ impl Image {
             history.clone(),
             pending,
             progress,
+            Arc::default(),
             snapshots,
             storage.clone(),
         );
@@ -325,7 +326,14 @@ impl Image {
         let history = History::new().into();
         let pending = Arc::default();
         let progress = Arc::default();
-        let mut machine = Machine::new(history, pending, progress, snapshots, storage.clone());
+        let mut machine = Machine::new(
+            history,
+            pending,
+            progress,
+            Arc::default(),
+            snapshots,
+            storage.clone(),
+        );
         let written = async {
             log.save_vote(&Vote::new(term, node)).await?;
             let data = encode(origin.at, &state);

@@ -10,6 +10,7 @@ use flotilla_model::encoding::decode_entry;
 use flotilla_model::id::NodeId;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, FuturesUnordered};
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, AppendError, SnapshotResponse};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -18,11 +19,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::envelope;
-use crate::forward::AppendOutcome;
+use crate::forward::{AppendOutcome, enqueue};
 use crate::group::{Core, Group};
 use crate::groups::Groups;
+use crate::interval::next_aligned_tick;
 use crate::machine::Raft;
-use crate::proposer::{BATCH_BYTES, BATCH_COMMANDS_MAX, COMMAND_MAX, append};
+use crate::network::sleep_until;
+use crate::proposer::{BATCH_BYTES, BATCH_COMMANDS_MAX, COMMAND_MAX};
 use crate::proto;
 use crate::proto::append_response::Result as AppendResult;
 use crate::proto::consensus_server::Consensus;
@@ -31,10 +34,13 @@ use crate::proto::propose_response::Outcome;
 use crate::proto::snapshot_chunk::Part;
 use crate::reader::confirmed_index;
 use crate::stop::stopped;
-use crate::types::{Batch, Snapshot, TypeConfig, Vote};
+use crate::types::{Snapshot, TypeConfig, Vote};
 
 /// Maximum number of in-flight forwarded batches per follower. Further batches wait in the stream.
 const FORWARDED_MAX: usize = 16;
+/// Interval between the reports of applied batches. A follower needs them only if a Raft snapshot has
+/// replaced their entries.
+const APPLIED_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for the next chunk of a Raft snapshot.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of bytes preallocated for an incoming Raft snapshot.
@@ -106,14 +112,21 @@ impl Consensus for Service {
     ) -> Result<Response<Self::AppendStream>, Status> {
         let (core, from) = self.addressed(request.metadata())?;
         let receiver = Arc::clone(&core);
+        // One flag per request in openraft's pipeline, which bounds their number.
+        let (flag, flags) = std::sync::mpsc::channel();
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), move |request| {
             let request = request.ok()?;
+            flag.send(request.is_commit_only).ok()?;
             receiver.has_heard_leader.store(true, Ordering::Relaxed);
             AppendEntriesRequest::<TypeConfig>::try_from(request)
                 .inspect_err(|error| tracing::warn!(peer = %from, %error, "this node refused log entries from another node; check that both are of one cluster and version"))
                 .ok()
         });
         let results = core.raft.stream_append(requests);
+        let results = results.filter(move |result| {
+            let is_commit_only = flags.try_recv() == Ok(true);
+            std::future::ready(!(is_commit_only && matches!(result, Ok(Ok(_)))))
+        });
         let responses = results.map(|result| result.map(append_response).map_err(fatal));
         Ok(Response::new(responses.boxed()))
     }
@@ -186,9 +199,19 @@ impl Consensus for Service {
         &self,
         request: Request<proto::ReadIndexRequest>,
     ) -> Result<Response<proto::ReadIndexResponse>, Status> {
-        let (core, _) = self.addressed(request.metadata())?;
+        let (core, from) = self.addressed(request.metadata())?;
         let index = confirmed_index(&core.raft, core.config.call_timeout).await?;
+        core.network.demand.raise(from, index);
         Ok(Response::new(proto::ReadIndexResponse { index }))
+    }
+
+    async fn expedite(
+        &self,
+        request: Request<proto::ExpediteRequest>,
+    ) -> Result<Response<proto::ExpediteResponse>, Status> {
+        let (core, from) = self.addressed(request.metadata())?;
+        core.network.demand.expedite(from);
+        Ok(Response::new(proto::ExpediteResponse {}))
     }
 }
 
@@ -257,38 +280,59 @@ async fn serve_forwarded(
     let mut stop = core.stop.subscribe();
     let mut in_flight = FuturesUnordered::new();
     let mut open = true;
-    while open || !in_flight.is_empty() {
-        let response = tokio::select! {
+    let mut unsent = Vec::new();
+    let mut send_at = None;
+    while open || !in_flight.is_empty() || !unsent.is_empty() {
+        let done = tokio::select! {
             biased;
             () = stopped(&mut stop) => return,
             () = responses.closed() => return,
-            Some(response) = in_flight.next(), if !in_flight.is_empty() => response,
+            () = sleep_until(send_at) => None,
+            Some(done) = in_flight.next(), if !in_flight.is_empty() => Some(done),
             request = requests.message(), if open && in_flight.len() < FORWARDED_MAX => {
                 let Ok(Some(request)) = request else {
                     open = false;
                     continue;
                 };
                 let sequence = request.sequence;
-                match admit(&core, from, request) {
-                    Ok(batch) => {
-                        let outcome = append(&core.raft, batch).await;
-                        in_flight.push(async move { respond(sequence, outcome.await) });
+                match admit(&core, from, &request) {
+                    Ok(()) => {
+                        let outcome = enqueue(&core.appender, from, request.commands, request.may_wait).await;
+                        in_flight.push(async move { (sequence, outcome.await) });
                         continue;
                     }
-                    Err(reason) => respond(sequence, AppendOutcome::Invalid(reason)),
+                    Err(reason) => Some((sequence, AppendOutcome::Invalid(reason))),
                 }
             }
         };
-        if responses.send(Ok(response)).await.is_err() {
-            return;
+        let is_applied = matches!(done, Some((_, AppendOutcome::Applied)));
+        unsent.extend(done);
+        if is_applied {
+            send_at.get_or_insert_with(|| next_aligned_tick(APPLIED_INTERVAL));
+            continue;
+        }
+        send_at = None;
+        for (sequence, outcome) in unsent.drain(..) {
+            if responses
+                .send(Ok(respond(sequence, outcome)))
+                .await
+                .is_err()
+            {
+                return;
+            }
         }
     }
 }
 
-/// Validates the sender, size and encoding of a forwarded batch, and timestamps it.
-fn admit(core: &Core, from: NodeId, request: proto::ProposeRequest) -> Result<Batch, String> {
-    let metrics = core.metrics();
-    if metrics.membership_config.get_node(&from).is_none() {
+/// Validates the sender, size and encoding of a forwarded batch.
+fn admit(core: &Core, from: NodeId, request: &proto::ProposeRequest) -> Result<(), String> {
+    let metrics = core.raft.server_metrics();
+    if metrics
+        .borrow_watched()
+        .membership_config
+        .get_node(&from)
+        .is_none()
+    {
         return Err(format!("node {from} is not a member of the cluster"));
     }
     if request.commands.is_empty() || request.commands.len() > BATCH_COMMANDS_MAX {
@@ -301,10 +345,7 @@ fn admit(core: &Core, from: NodeId, request: proto::ProposeRequest) -> Result<Ba
     for command in &request.commands {
         decode_entry(command).map_err(|error| error.to_string())?;
     }
-    Ok(Batch {
-        at: core.stamp.next(core.history.applied().at),
-        commands: request.commands,
-    })
+    Ok(())
 }
 
 fn respond(sequence: u64, outcome: AppendOutcome) -> proto::ProposeResponse {

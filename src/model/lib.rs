@@ -52,6 +52,7 @@ pub mod export;
 pub mod fixture;
 pub mod id;
 pub mod ingress;
+pub mod interest;
 pub mod limit;
 pub mod map;
 pub mod media;

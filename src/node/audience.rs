@@ -118,11 +118,8 @@ impl Audience {
     /// This node reaches no majority.
     pub async fn confirm_majority(&self, lease: &Lease) -> Result<(), CommitError> {
         let confirm = async {
-            let revision = self.group.read().await.ok()?.revision;
-            let is_current = || {
-                lease.holds(Instant::now())
-                    && self.hub.with_rooms(|rooms, _| rooms.revision() >= revision)
-            };
+            self.hub.reach(self.group.read().await.ok()?.revision).await;
+            let is_current = || lease.holds(Instant::now());
             wait_until(MAJORITY_TIMEOUT, is_current).await.then_some(())
         };
         let confirmed = tokio::time::timeout(MAJORITY_TIMEOUT, confirm).await;

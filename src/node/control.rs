@@ -140,6 +140,7 @@ impl Follower {
                     }
                     None => anyhow::bail!("the shards stopped"),
                 },
+                () = self.hub.awaits_log() => self.group.expedite(),
                 () = sleep_until(ends) => {
                     let due = ending.pop_front().map(|(_, action)| action);
                     let due = due.filter(|action| !reconciler.is_wanted_again(action, &state));

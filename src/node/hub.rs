@@ -11,12 +11,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
+use flotilla_model::id::{
+    Epoch, Identity, NodeId, ParticipantSid, Revision, RoomName, TrackSid, UnixMillis,
+};
 use flotilla_raft::Change;
 use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::DataOut;
 use flotilla_signal::session::Departure;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
 use crate::clock::{sleep_until, wall_clock_ms};
 use crate::inbox::{Inbox, Message};
@@ -52,6 +54,10 @@ struct Shared {
     sessions_resumed: AtomicU64,
     /// Wakes the backpressure task when a sender is paused.
     paused: Notify,
+    /// Notified while [`Rooms::awaits_log`] holds.
+    awaits_log: Notify,
+    /// The revision of the last change that the sessions have been sent.
+    revision: watch::Sender<Revision>,
     /// Wakes the timer task when [`Rooms::deadline`] moves forward.
     rescheduled: Notify,
     /// Wakes the task that posts the viewers' webhooks.
@@ -72,6 +78,8 @@ impl Hub {
                 sessions_ended: AtomicU64::new(0),
                 sessions_resumed: AtomicU64::new(0),
                 paused: Notify::new(),
+                awaits_log: Notify::new(),
+                revision: watch::Sender::default(),
                 rescheduled: Notify::new(),
                 webhooks_changed: Notify::new(),
             }),
@@ -96,6 +104,9 @@ impl Hub {
             .is_some_and(|new| deadline.is_none_or(|old| new < old))
         {
             self.shared.rescheduled.notify_one();
+        }
+        if rooms.awaits_log() {
+            self.shared.awaits_log.notify_one();
         }
         if rooms.has_webhook_changes() {
             self.shared.webhooks_changed.notify_one();
@@ -267,13 +278,16 @@ impl Hub {
     pub fn dispatch_change(&self, change: &Arc<Change>) {
         self.change(|rooms, now| rooms.dispatch_change(now, UnixMillis(wall_clock_ms()), change));
         self.shared.workers.wake_affected(change);
+        self.shared.revision.send_replace(change.revision);
     }
 
     /// Resets routing to `state`, at startup or after this node missed committed changes. Each
     /// session receives `state` to resynchronize.
     pub fn restart(&self, state: Arc<State>) {
+        let revision = state.revision;
         self.change(|rooms, now| rooms.restart(now, UnixMillis(wall_clock_ms()), state));
         self.shared.workers.wake_all();
+        self.shared.revision.send_replace(revision);
     }
 
     /// Sends a data message from a local participant or the API to all its recipients.
@@ -285,6 +299,22 @@ impl Hub {
             self.calls().answer(&caller, message.payload.clone());
         }
         self.change(|rooms, now| rooms.distribute(now, name, message, pending));
+    }
+
+    /// Waits until the hub routes by `revision` or a later one. It follows the applied state in another task.
+    pub async fn reach(&self, revision: Revision) {
+        // This cannot fail, because `self` keeps the sender alive.
+        let _ = self
+            .shared
+            .revision
+            .subscribe()
+            .wait_for(|own| *own >= revision)
+            .await;
+    }
+
+    /// Waits until a message for a client has arrived before the log entries that precede it.
+    pub async fn awaits_log(&self) {
+        self.shared.awaits_log.notified().await;
     }
 
     /// Returns the agent workers that are connected to this node.

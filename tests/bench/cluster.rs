@@ -1,4 +1,4 @@
-//! Starts a three-node cluster of Flotilla or etcd on free loopback ports.
+//! Starts a cluster of Flotilla or etcd on free loopback ports.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -11,7 +11,6 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::kv::Client;
 
-const NODES: u64 = 3;
 /// Timeout for the cluster to elect a leader.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -40,7 +39,7 @@ impl Kind {
 pub(crate) struct Cluster {
     pub(crate) kind: Kind,
     children: Vec<Child>,
-    clients: Vec<String>,
+    pub(crate) clients: Vec<String>,
 }
 
 impl Drop for Cluster {
@@ -54,15 +53,15 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    pub(crate) async fn start(kind: Kind, program: &Path, data: &Path) -> Result<Self> {
-        let peers = free_addresses()?;
-        let clients = free_addresses()?;
+    pub(crate) async fn start(kind: Kind, program: &Path, data: &Path, nodes: u64) -> Result<Self> {
+        let peers = free_addresses(nodes)?;
+        let clients = free_addresses(nodes)?;
         let mut cluster = Self {
             kind,
             children: Vec::new(),
             clients: clients.clone(),
         };
-        for id in 1..=NODES {
+        for id in 1..=nodes {
             let index = usize::try_from(id - 1)?;
             let folder = data.join(format!("node-{id}"));
             std::fs::create_dir_all(&folder)?;
@@ -76,6 +75,14 @@ impl Cluster {
             let child = child.spawn();
             let child = child.with_context(|| format!("{:?}", command.get_program()))?;
             cluster.children.push(child);
+        }
+        for address in &clients {
+            let deadline = Instant::now() + TIMEOUT;
+            while Client::new(connect(address)?).status().await.is_err()
+                && Instant::now() < deadline
+            {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
         }
         cluster.leader().await?;
         Ok(cluster)
@@ -107,8 +114,8 @@ pub(crate) fn connect(address: &str) -> Result<Channel> {
 }
 
 /// Returns one free address per node. All ports are bound at the same time, so they are distinct.
-fn free_addresses() -> Result<Vec<String>> {
-    let listeners: Vec<TcpListener> = (0..NODES)
+fn free_addresses(nodes: u64) -> Result<Vec<String>> {
+    let listeners: Vec<TcpListener> = (0..nodes)
         .map(|_| TcpListener::bind("127.0.0.1:0"))
         .collect::<std::io::Result<_>>()?;
     let addresses = listeners.iter().map(TcpListener::local_addr);

@@ -35,6 +35,12 @@ struct Arguments {
     /// Numbers of concurrent writers. Each number is benchmarked separately.
     #[arg(long, value_delimiter = ',', default_value = "1,64,512")]
     writers: Vec<usize>,
+    /// Nodes of each system. Flotilla makes three of them voters, and etcd all.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..))]
+    nodes: u64,
+    /// Writes through this many followers, and not through the leader.
+    #[arg(long, default_value_t = 0)]
+    through: usize,
     /// Duration of each measurement round, in seconds.
     #[arg(long, default_value_t = 4)]
     seconds: u64,
@@ -107,17 +113,17 @@ async fn bench(arguments: &Arguments) -> Result<()> {
     for (kind, program) in programs {
         if arguments.only.is_none_or(|only| only == kind) {
             let path = folder.path().join(kind.name());
-            let cluster = Cluster::start(kind, &program, &path).await;
+            let cluster = Cluster::start(kind, &program, &path, arguments.nodes).await;
             sides.push(cluster.with_context(|| format!("starting {}", kind.name()))?);
         }
     }
     println!(
-        "3 voters on loopback, fsync, values of {} bytes",
-        arguments.bytes
+        "{} nodes on loopback, fsync, values of {} bytes",
+        arguments.nodes, arguments.bytes
     );
     println!(
-        "{:>8} {:>10} {:>10} {:>10} {:>10}",
-        "writers", "side", "ops/s", "p50 µs", "p99 µs"
+        "{:>8} {:>10} {:>10} {:>10} {:>10} {:>13}",
+        "writers", "side", "ops/s", "p50 µs", "p99 µs", "writes/entry"
     );
     let mut rows = Vec::new();
     let mut ratios: Vec<_> = sides
@@ -132,7 +138,8 @@ async fn bench(arguments: &Arguments) -> Result<()> {
             for (side, figures) in sides.iter().zip(&mut figures) {
                 // The first round is a warm-up and is not counted.
                 let length = if turn == 0 { round / 4 } else { round };
-                let measured = run(side, writers, arguments.bytes, length).await?;
+                let measured =
+                    run(side, writers, arguments.bytes, length, arguments.through).await?;
                 if turn > 0 {
                     figures.push(measured);
                 }
@@ -141,11 +148,12 @@ async fn bench(arguments: &Arguments) -> Result<()> {
         let medians: Vec<Figures> = figures.iter().map(|rounds| median(rounds)).collect();
         for (side, figures) in sides.iter().zip(&medians) {
             println!(
-                "{writers:>8} {:>10} {:>10.0} {:>10} {:>10}",
+                "{writers:>8} {:>10} {:>10.0} {:>10} {:>10} {:>13.1}",
                 side.kind.name(),
                 figures.per_second,
                 figures.p50.as_micros(),
                 figures.p99.as_micros(),
+                figures.writes_per_entry,
             );
             rows.push(serde_json::json!({
                 "writers": writers,

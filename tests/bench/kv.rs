@@ -51,6 +51,8 @@ pub(crate) struct StatusResponse {
     pub(crate) header: Option<Header>,
     #[prost(uint64, tag = "4")]
     pub(crate) leader: u64,
+    #[prost(uint64, tag = "5")]
+    pub(crate) raft_index: u64,
 }
 
 /// A gRPC client for one Flotilla or etcd node.

@@ -16,21 +16,31 @@ const CONNECTIONS: usize = 8;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figures {
     pub(crate) per_second: f64,
+    pub(crate) writes_per_entry: f64,
     pub(crate) p50: Duration,
     pub(crate) p99: Duration,
 }
 
-/// Measures one round: `writers` concurrent writers send writes to the leader for the duration
-/// `length`.
+/// Measures one round: `writers` concurrent writers send writes for the duration `length`. They use
+/// `through` followers, or the leader if that is 0.
 pub(crate) async fn run(
     cluster: &Cluster,
     writers: usize,
     bytes: usize,
     length: Duration,
+    through: usize,
 ) -> Result<Figures> {
     let leader = cluster.leader().await?;
-    let clients: Vec<Client> = (0..CONNECTIONS.min(writers))
-        .map(|_| connect(&leader).map(Client::new))
+    let followers = cluster
+        .clients
+        .iter()
+        .filter(|address| **address != leader)
+        .take(through);
+    let targets = followers.chain((through == 0).then_some(&leader)).cycle();
+    let status = Client::new(connect(&leader)?);
+    let clients: Vec<Client> = targets
+        .take(CONNECTIONS.max(through).min(writers))
+        .map(|address| connect(address).map(Client::new))
         .collect::<Result<_>>()?;
     let put = move |client: Client, writer: usize, count: usize| async move {
         let mut value = format!("{writer} {count} ");
@@ -49,6 +59,7 @@ pub(crate) async fn run(
     while let Some(done) = prepared.join_next().await {
         done??;
     }
+    let first_index = status.clone().status().await?.raft_index;
     let begun = Instant::now();
     let end = begun + length;
     let mut tasks = JoinSet::new();
@@ -71,6 +82,7 @@ pub(crate) async fn run(
         latencies.extend(done??);
     }
     let elapsed = begun.elapsed();
+    let entries = status.status().await?.raft_index - first_index;
     latencies.sort_unstable();
     let at = |share: f64| {
         let index = (latencies.len() as f64 * share) as usize;
@@ -78,6 +90,7 @@ pub(crate) async fn run(
     };
     Ok(Figures {
         per_second: latencies.len() as f64 / elapsed.as_secs_f64(),
+        writes_per_entry: latencies.len() as f64 / entries as f64,
         p50: at(0.5),
         p99: at(0.99),
     })
@@ -144,6 +157,7 @@ mod tests {
     fn benchmark_computes_throughput_and_p99_ratios_of_two_systems_round_by_round() {
         let round = |per_second: f64, p99: u64| Figures {
             per_second,
+            writes_per_entry: 1.0,
             p50: Duration::from_micros(1),
             p99: Duration::from_micros(p99),
         };

@@ -133,6 +133,7 @@ impl Handler for Node {
         let voters = status.members.iter().filter(|member| member.voter).count();
         StatusResponse {
             header: Some(self.header()),
+            raft_index: status.last_log.unwrap_or(0),
             // Report no leader until all three nodes are voters, so that the benchmark waits.
             leader: match status.leader {
                 Some(leader) if voters == 3 => leader.0,

@@ -9,7 +9,7 @@ use flotilla_model::participant::Client;
 use flotilla_model::permission::Permission;
 use flotilla_raft::ProposeError;
 
-use crate::harness::{Cluster, create, eventually, has_room, refused, request};
+use crate::harness::{Cluster, Node, create, eventually, has_room, refused, request, voters};
 
 #[tokio::test]
 async fn every_node_proposes_and_reads_its_own_writes() {
@@ -288,5 +288,38 @@ async fn empty_room_expires_on_all_nodes_after_its_timeout() {
     let closed = closed.await.expect("in time");
     let opened = feed.start().rooms[&RoomName::from("short")].created_at;
     assert!(closed.at.0 >= opened.0 + 200, "closed before its time");
+    cluster.await_equal().await;
+}
+
+/// Creates rooms with one log entry each.
+async fn create_rooms(node: &Node, prefix: &str, count: usize) {
+    for number in 0..count {
+        node.propose(create(&format!("{prefix}{number}")))
+            .await
+            .expect("applied");
+    }
+}
+
+#[tokio::test]
+async fn learner_gets_entries_late_unless_it_reads() {
+    let cluster = Cluster::of(4, |_| {}).await;
+    let leader = &cluster.nodes[&cluster.leader().await];
+    let (_, learner) = cluster
+        .nodes
+        .iter()
+        .find(|(id, _)| !voters(leader).contains(id))
+        .expect("one learner");
+    let mut missed = 0;
+    for round in 0..20 {
+        let prefix = format!("{round}-");
+        create_rooms(leader, &prefix, 3).await;
+        missed += usize::from(!has_room(&learner.group.state(), &format!("{prefix}0")));
+        assert!(has_room(
+            &learner.read().await.expect("readable"),
+            &format!("{prefix}2")
+        ));
+    }
+    assert!(missed >= 5, "only {missed} rounds were delayed");
+    create_rooms(leader, "unread", 3).await;
     cluster.await_equal().await;
 }

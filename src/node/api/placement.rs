@@ -15,10 +15,11 @@ use axum::response::Response;
 use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, candidates, fullness};
 use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
+use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::forward::Forwarded;
-use super::{Shared, rtc, text};
+use super::{ELECTION_WAIT_MAX, Shared, rtc, text};
 use crate::clock::wait_until;
 use crate::session::Sessions;
 
@@ -87,6 +88,19 @@ impl Shared {
         fullness(occupancy, demand)
     }
 
+    /// Makes sure that this node knows whether the room exists, if the client may not create it.
+    /// Without a quorum, this node's own state decides.
+    async fn confirm_room(&self, connect: &Connect) {
+        let state = self.group.state();
+        let room = state.rooms.get(&rtc::room_of(connect));
+        let is_known = room.is_some_and(|room| {
+            connect.parameters.reconnect.is_some() || room.is_served_by(self.node)
+        });
+        if !is_known && !rtc::may_create(self, connect) {
+            let _ = timeout(ELECTION_WAIT_MAX, self.group.read()).await;
+        }
+    }
+
     /// Offers a client to the nodes that should serve it. Returns `None` if this node must respond.
     pub(super) async fn serve_elsewhere(
         &self,
@@ -94,6 +108,7 @@ impl Shared {
         request: &mut Parts,
         body: Bytes,
     ) -> Option<Response> {
+        self.confirm_room(connect).await;
         let fullness = self.fullness(connect);
         if request.extensions.get::<Forwarded>().is_some() {
             let shards = &self.sessions.shards;

@@ -151,8 +151,7 @@ pub(super) fn parse(
 /// Checks that the room exists, and that this node accepts the client.
 pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpError> {
     let room = room_of(&connect);
-    let may_create = shared.sessions.config.auto_create || connect.claims.may_create_rooms();
-    if !may_create && !shared.group.state().rooms.contains_key(&room) {
+    if !may_create(shared, &connect) && !shared.group.state().rooms.contains_key(&room) {
         return Err(HttpError {
             status: 404,
             text: Rejection::RoomNotFound.to_string(),
@@ -171,6 +170,10 @@ pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpEr
         Some(full) => Err(HttpError::unavailable(full.to_string())),
         None => Ok(connect),
     }
+}
+
+pub(super) fn may_create(shared: &Shared, connect: &Connect) -> bool {
+    shared.sessions.config.auto_create || connect.claims.may_create_rooms()
 }
 
 pub(super) fn room_of(connect: &Connect) -> RoomName {

@@ -337,6 +337,7 @@ async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError
         .await?;
     let viewers = viewers.into_iter().map(|one| Identity(one.identity));
     let message = Arc::new(send.message(room, viewers.collect())?);
+    hub.reach(state.revision).await;
     if hub.is_new_nonce(&send.room, send.nonce) {
         hub.distribute(&send.room, message, Pending::default());
     }
@@ -371,6 +372,7 @@ async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
         viewer.ok_or_else(|| ApiError::rejected(&Rejection::ParticipantNotFound))?;
     }
     let hub = &shared.sessions.hub;
+    hub.reach(state.revision).await;
     let answer = hub.calls().expect(rpc.caller.clone());
     hub.distribute(&rpc.room, Arc::new(rpc.message.clone()), Pending::default());
     let left = async {

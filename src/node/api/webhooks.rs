@@ -73,7 +73,7 @@ pub async fn deliver(group: Group, poster: Arc<Poster>) -> anyhow::Result<()> {
     let mut served = BTreeSet::new();
     loop {
         tokio::select! {
-            () = group.wait_for(|state| state.outbox.queues.keys().any(|one| !served.contains(one))) => {}
+            () = group.watch_until(|state| state.outbox.queues.keys().any(|one| !served.contains(one))) => {}
             Some(receiver) = tasks.join_next() => { served.remove(&receiver?); }
         }
         if !leads(&group) {
@@ -145,7 +145,7 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
             }
             Some(unrecorded) = confirming.next() => delivered.extend(unrecorded),
             Some(unrecorded) = refusing.next() => refused.extend(unrecorded),
-            () = group.wait_for(|state| queue(state).is_none_or(|now| !now.ptr_eq(&events))) => {}
+            () = group.watch_until(|state| queue(state).is_none_or(|now| !now.ptr_eq(&events))) => {}
             () = sleep_until(delivery.deadline()) => {}
         }
     }

@@ -313,12 +313,6 @@ impl Rooms {
         self.tick_audiences(now);
     }
 
-    /// Returns the revision of the last change that the sessions have been sent.
-    #[must_use]
-    pub const fn revision(&self) -> Revision {
-        self.revision
-    }
-
     /// Returns the number of rooms with local state.
     #[must_use]
     pub fn count(&self) -> usize {
@@ -651,50 +645,8 @@ impl Rooms {
         self.process_deferred(now);
     }
 
-    /// Defers a message until this node has applied the revision at which it was sent.
-    fn defer(&mut self, now: Instant, from: NodeId, waiting: Deferred) {
-        self.deferred.entry(from).or_default().push(now, waiting);
-        self.process_deferred(now);
-    }
-
-    /// Handles the deferred messages whose revision this node has reached.
-    fn process_deferred(&mut self, now: Instant) {
-        let nodes: Vec<NodeId> = self.deferred.keys().copied().collect();
-        for from in nodes {
-            let (revision, now_if_remote) = if self.is_remote(from) {
-                (self.imported_of(from), Some(now))
-            } else {
-                (self.revision, None)
-            };
-            while let Some(due) = self
-                .deferred
-                .get_mut(&from)
-                .and_then(|a| a.pop(revision.0, now_if_remote))
-            {
-                match due {
-                    Deferred::Data(data) => self.handle_data(now, from, data),
-                    Deferred::ReplayRequest(request) => {
-                        self.handle_replay_request(now, from, request)
-                    }
-                    Deferred::ReplayEnd(boot, end) => self.complete_replay_request(from, boot, end),
-                }
-            }
-        }
-        self.deferred.retain(|_, deferred| !deferred.is_empty());
-    }
-
     fn is_remote(&self, node: NodeId) -> bool {
         self.state.regions.own.is_some() && !self.state.nodes.contains_key(&node)
-    }
-
-    /// Returns the last revision imported from `node`'s region and dispatched to local sessions.
-    fn imported_of(&self, node: NodeId) -> Revision {
-        if self.revision != self.state.revision {
-            return Revision(0);
-        }
-        self.state.node(node).map_or(Revision(0), |node| {
-            self.state.regions.imported(&node.region)
-        })
     }
 
     fn handle_data(&mut self, now: Instant, from: NodeId, data: proto::Data) {
@@ -709,7 +661,7 @@ impl Rooms {
         // Cache the message if this node is the sender's standby. A copy for a standby is addressed
         // to the sender itself. Also cache it if this node is the home of any participant in the
         // room, even one that has not resumed yet.
-        let is_standby_copy = data.only == data.from && !data.from.is_empty();
+        let is_standby_copy = deferred::is_standby_copy(&data);
         let room = self.state.rooms.get(&name);
         if room.is_some_and(|room| is_standby_copy || room.homes.contains_key(&self.node)) {
             self.rooms.entry(name.clone()).or_default();

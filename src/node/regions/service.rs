@@ -139,7 +139,8 @@ impl RegionService {
                 parts.send(Ok(part)).await.map_err(unavailable)?;
             }
             sleep(BATCH_INTERVAL).await;
-            let changed = group.wait_for(|state| state.revision > sent.revision);
+            group.expedite();
+            let changed = group.watch_until(|state| state.revision > sent.revision);
             let _ = timeout_at(next_aligned_tick(HEARTBEAT), changed).await;
         }
         Err(unavailable("this node has no leader with a majority"))

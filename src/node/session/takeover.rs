@@ -45,7 +45,7 @@ impl Sessions {
         // Without a quorum, the lookup fails.
         let read = tokio::time::timeout(READ_TIMEOUT, self.group.read());
         let (read, ()) = tokio::join!(read, self.remote.catch_up());
-        read.ok()?.ok()?;
+        self.hub.reach(read.ok()?.ok()?.revision).await;
         self.find_here(connect)
     }
 

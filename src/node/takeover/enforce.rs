@@ -53,8 +53,9 @@ impl Takeover {
                 if is_last_pass {
                     break;
                 }
-                let changed = group
-                    .wait_for(|state| room_in(state).is_none_or(|new| !Arc::ptr_eq(&new, &room)));
+                let changed = group.watch_until(|state| {
+                    room_in(state).is_none_or(|new| !Arc::ptr_eq(&new, &room))
+                });
                 tokio::select! {
                     () = changed => {}
                     _ = &mut stopped => is_last_pass = true,

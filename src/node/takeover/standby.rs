@@ -304,7 +304,7 @@ impl Takeover {
         loop {
             let message = tokio::select! {
                 message = receiver.receive() => message,
-                () = self.group.wait_for(|state| home(state) != Some(self.node)) => None,
+                () = self.group.watch_until(|state| home(state) != Some(self.node)) => None,
             };
             match message {
                 Some(Message::Media(Event::Connected { .. })) => {

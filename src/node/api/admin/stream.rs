@@ -82,6 +82,7 @@ impl AdminService {
             node: self.context.node,
             room,
             feed,
+            group: group.clone(),
             messages,
             stopping: self.streams.stopping.clone(),
             _permit: permit,
@@ -107,6 +108,7 @@ struct Watcher {
     node: NodeId,
     room: Option<RoomName>,
     feed: Feed,
+    group: Group,
     messages: mpsc::Sender<Result<proto::WatchResponse, Status>>,
     stopping: watch::Receiver<bool>,
     _permit: OwnedSemaphorePermit,
@@ -145,6 +147,7 @@ impl Watcher {
         let mut skipped: Option<proto::Position> = None;
         let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
+            self.group.expedite();
             tokio::select! {
                 next = self.feed.next() => match next {
                     Err(error) => return Ok(error::of_feed(&error)),

@@ -1,14 +1,15 @@
 //! Defers messages from nodes that are ahead of this node in applying the Raft log.
 //!
 //! This node can determine a message's recipients only after it reaches the sending node's state
-//! revision. [`super::Rooms`] owns the queues.
+//! revision. [`Rooms`] owns the queues.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use flotilla_model::id::BootId;
+use flotilla_model::id::{BootId, NodeId, Revision};
 use prost::Message as _;
 
+use super::Rooms;
 use crate::mesh::proto;
 
 /// Deferred messages from one node, oldest first.
@@ -16,6 +17,8 @@ use crate::mesh::proto;
 pub(super) struct DeferredQueue {
     waiting: VecDeque<(Instant, Deferred)>,
     bytes: usize,
+    /// Number of messages that are [`Deferred::is_urgent`].
+    urgent: usize,
 }
 
 /// A message that is deferred until this node reaches the sender's revision.
@@ -28,6 +31,10 @@ pub(super) enum Deferred {
 }
 
 impl Deferred {
+    fn is_urgent(&self) -> bool {
+        !matches!(self, Self::Data(data) if is_standby_copy(data))
+    }
+
     const fn revision(&self) -> u64 {
         match self {
             Self::Data(data) => data.revision,
@@ -56,6 +63,7 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(1);
 impl DeferredQueue {
     pub(super) fn push(&mut self, now: Instant, waiting: Deferred) {
         self.bytes += waiting.len();
+        self.urgent += usize::from(waiting.is_urgent());
         self.waiting.push_back((now, waiting));
     }
 
@@ -70,10 +78,67 @@ impl DeferredQueue {
         }
         let (_, waiting) = self.waiting.pop_front()?;
         self.bytes -= waiting.len();
+        self.urgent -= usize::from(waiting.is_urgent());
         Some(waiting)
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
+    }
+}
+
+/// Returns whether a message is only for the cache of its sender's standby.
+pub(super) fn is_standby_copy(data: &proto::Data) -> bool {
+    data.only == data.from && !data.from.is_empty()
+}
+
+impl Rooms {
+    /// Returns whether a client waits for a deferred message. The leader may be holding back the
+    /// sender's revision, because its changes concern other rooms.
+    #[must_use]
+    pub fn awaits_log(&self) -> bool {
+        self.deferred.values().any(|queue| queue.urgent > 0)
+    }
+
+    /// Defers a message until this node has applied the revision at which it was sent.
+    pub(super) fn defer(&mut self, now: Instant, from: NodeId, waiting: Deferred) {
+        self.deferred.entry(from).or_default().push(now, waiting);
+        self.process_deferred(now);
+    }
+
+    /// Handles the deferred messages whose revision this node has reached.
+    pub(super) fn process_deferred(&mut self, now: Instant) {
+        let nodes: Vec<NodeId> = self.deferred.keys().copied().collect();
+        for from in nodes {
+            let (revision, now_if_remote) = if self.is_remote(from) {
+                (self.imported_of(from), Some(now))
+            } else {
+                (self.revision, None)
+            };
+            while let Some(due) = self
+                .deferred
+                .get_mut(&from)
+                .and_then(|a| a.pop(revision.0, now_if_remote))
+            {
+                match due {
+                    Deferred::Data(data) => self.handle_data(now, from, data),
+                    Deferred::ReplayRequest(request) => {
+                        self.handle_replay_request(now, from, request)
+                    }
+                    Deferred::ReplayEnd(boot, end) => self.complete_replay_request(from, boot, end),
+                }
+            }
+        }
+        self.deferred.retain(|_, deferred| !deferred.is_empty());
+    }
+
+    /// Returns the last revision imported from `node`'s region and dispatched to local sessions.
+    fn imported_of(&self, node: NodeId) -> Revision {
+        if self.revision != self.state.revision {
+            return Revision(0);
+        }
+        self.state.node(node).map_or(Revision(0), |node| {
+            self.state.regions.imported(&node.region)
+        })
     }
 }
