@@ -26,6 +26,6 @@ USER 10001:10001
 # The default `cluster.data_dir` is relative, so it is inside the volume.
 WORKDIR /var/lib/flotilla
 VOLUME /var/lib/flotilla
-EXPOSE 7880/tcp 7881/tcp 7882/udp 7890/tcp
+EXPOSE 7880/tcp 7881/tcp 7882-7945/udp 7890/tcp
 ENTRYPOINT ["flotilla"]
 CMD ["start", "--config", "/etc/flotilla/flotilla.yaml"]

@@ -6,7 +6,6 @@ x-environment: &environment
   FLOTILLA_CLUSTER_SECRET: ${CLUSTER_SECRET:?set it in .env}
   FLOTILLA_CLUSTER_SEEDS: n1:7890,n2:7890,n3:7890
   FLOTILLA_CLUSTER_BOOTSTRAP_EXPECT: 3
-  FLOTILLA_RTC_SHARDS: 1
   FLOTILLA_RTC_NODE_IP: ${HOST_IP:?set it in .env to the address at which clients reach this host}
 
 x-node: &node
@@ -25,7 +24,7 @@ x-node: &node
     test: flotilla cluster status || test $$? = 2
     interval: 10s
 
-# The nodes share the host's address, so each has its own media port.
+# The nodes share the host's address, so each has its own media ports: one per core, for up to 16 cores.
 services:
   n1:
     <<: *node
@@ -33,27 +32,27 @@ services:
     environment:
       <<: *environment
       FLOTILLA_CLUSTER_ADVERTISE: n1:7890
-      FLOTILLA_RTC_UDP_PORT: 7882
+      FLOTILLA_RTC_UDP_PORT: 7882-7897
       FLOTILLA_RTC_TCP_PORT: 7882
-    ports: ["7882:7882/udp", "7882:7882/tcp"]
+    ports: ["7882-7897:7882-7897/udp", "7882:7882/tcp"]
     volumes: ["n1:/var/lib/flotilla"]
   n2:
     <<: *node
     environment:
       <<: *environment
       FLOTILLA_CLUSTER_ADVERTISE: n2:7890
-      FLOTILLA_RTC_UDP_PORT: 7883
+      FLOTILLA_RTC_UDP_PORT: 7898-7913
       FLOTILLA_RTC_TCP_PORT: 7883
-    ports: ["7883:7883/udp", "7883:7883/tcp"]
+    ports: ["7898-7913:7898-7913/udp", "7883:7883/tcp"]
     volumes: ["n2:/var/lib/flotilla"]
   n3:
     <<: *node
     environment:
       <<: *environment
       FLOTILLA_CLUSTER_ADVERTISE: n3:7890
-      FLOTILLA_RTC_UDP_PORT: 7884
+      FLOTILLA_RTC_UDP_PORT: 7914-7929
       FLOTILLA_RTC_TCP_PORT: 7884
-    ports: ["7884:7884/udp", "7884:7884/tcp"]
+    ports: ["7914-7929:7914-7929/udp", "7884:7884/tcp"]
     volumes: ["n3:/var/lib/flotilla"]
   balancer:
     image: caddy:2

@@ -2,7 +2,7 @@
 key_file: /etc/flotilla/keys.yaml
 rtc:
   # A node uses one port per core.
-  udp_port: 7882-7897
+  udp_port: 7882-7945
   # Behind NAT, as on most cloud machines, find the public address by STUN:
   # use_external_ip: true
 cluster:

@@ -23,7 +23,7 @@ config:
   rtc:
     tcp_port: 7881
     # A node uses one port per core.
-    udp_port: 7882-7897
+    udp_port: 7882-7945
     use_external_ip: true
 
 # The Service for signalling and the server API. Point your Ingress or Gateway at it.

@@ -7,6 +7,7 @@ use flotilla_net::network::Network;
 use serde::Deserialize;
 
 use super::ConfigError;
+use super::shards::SHARDS_MAX;
 use super::value::{Period, PortRange};
 
 /// The servers that `rtc.use_external_ip` asks if `rtc.stun_servers` is empty, as in LiveKit.
@@ -93,7 +94,10 @@ struct Rtc {
 impl AddressConfig {
     /// Also returns the UDP ports of media. As in LiveKit, a port range overrides `rtc.udp_port`,
     /// unless that port is inside the range.
-    pub(crate) fn new(AddressFile { rtc }: AddressFile) -> Result<(Self, PortRange), ConfigError> {
+    pub(crate) fn new(
+        AddressFile { rtc }: AddressFile,
+        development: bool,
+    ) -> Result<(Self, PortRange), ConfigError> {
         let first = rtc.port_range_start;
         let last = rtc.port_range_end;
         if (first == 0) != (last == 0) || first > last {
@@ -111,7 +115,8 @@ impl AddressConfig {
             },
             None => rtc.udp_port.unwrap_or(PortRange {
                 first: 7882,
-                last: None,
+                // LiveKit's development mode has one port, so its containers publish only that.
+                last: (!development).then_some(7882 + SHARDS_MAX - 1),
             }),
         };
         let period = |given: Option<Period>, default_ms| {
@@ -156,6 +161,29 @@ mod tests {
 
     fn load(rtc: &str) -> Config {
         Config::load(None, Some(&format!("rtc: {{ {rtc} }}")), &[], |_| None).expect("is valid")
+    }
+
+    #[test]
+    fn node_takes_a_port_per_core_unless_it_is_given_one_or_is_for_development() {
+        let cores = std::thread::available_parallelism()
+            .map_or(1, usize::from)
+            .min(64);
+        let development =
+            Config::load(None, Some("development: true"), &[], |_| None).expect("is valid");
+        for (config, ports, warns) in [
+            (load(""), cores, false),
+            (load("udp_port: 7882"), 1, cores > 1),
+            (development, 1, false),
+        ] {
+            assert!(
+                config
+                    .media_bind()
+                    .iter()
+                    .map(|one| one.port())
+                    .eq((7882..).take(ports))
+            );
+            assert_eq!(config.shards_warning().is_some(), warns);
+        }
     }
 
     #[test]

@@ -318,9 +318,11 @@ impl Config {
         limit.check()?;
         let connectivity = Connectivity::new(deserialize_tree(root.clone())?)?;
         let enabled_codecs = codecs::enabled(deserialize_tree(root.clone())?, &mut ignored);
-        let (addresses, udp) = AddressConfig::new(deserialize_tree(root.clone())?)?;
-        let remote_redis = discovery::remote_redis(&root);
         let file: File = deserialize_tree(root.clone())?;
+        let (addresses, udp) =
+            AddressConfig::new(deserialize_tree(root.clone())?, file.development)?;
+        let remote_redis = discovery::remote_redis(&root);
+
         let services = deserialize_tree(root)?;
         let mut keys = parse_keys(&file.keys)?;
         if let Some(path) = &file.key_file {

@@ -7,7 +7,7 @@ use super::{ConfigError, range};
 use crate::value::Period;
 
 /// Maximum number of shards of a node.
-const SHARDS_MAX: u16 = 64;
+pub(crate) const SHARDS_MAX: u16 = 64;
 
 /// A node's media threads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

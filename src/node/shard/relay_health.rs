@@ -51,11 +51,12 @@ impl RelayHealth {
         let links = links
             .iter()
             .filter(|link| serves(link.node) && is_running(link.node));
-        let silent: BTreeMap<_, _> = links
-            .clone()
-            .filter(|link| !link.is_up)
-            .map(|link| (link.node, link.address))
-            .collect();
+        // The message names a node's lowest silent port.
+        let mut silent = BTreeMap::new();
+        for link in links.clone().filter(|link| !link.is_up) {
+            let lowest = silent.entry(link.node).or_insert(link.address);
+            *lowest = link.address.min(*lowest);
+        }
         let mut own = self.lock();
         own.peers = links
             .map(|link| link.node)

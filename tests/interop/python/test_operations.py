@@ -183,7 +183,7 @@ def test_bad_file_fails_the_start_and_the_check(host, settings, parts):
 def test_relays_use_the_advertised_address_behind_a_nat_without_hairpinning(cloud, hosts):
     for host in hosts:
         configure(host, {"rtc": {"node_ip": host.public}, "room": {"colocate_up_to": 0}}, advertise=f"{host.ip}:7890")
-    cloud.open_ports(tcp="7880", udp="7882")
+    cloud.open_ports(tcp="7880", udp="7882-7945")
     form(hosts)
 
     participants = call(cloud, hosts[0], hosts[1])
@@ -197,7 +197,7 @@ def test_blocked_relay_port_shows_in_the_log_the_status_and_the_readiness(cloud,
     form(hosts)
     blocked = hosts[2]
 
-    rules = "table ip wall { chain arriving { type filter hook input priority 0; udp dport 7882 drop; }; }\n"
+    rules = "table ip wall { chain arriving { type filter hook input priority 0; udp dport 7882-7945 drop; }; }\n"
     cloud.network.run(blocked.name, "nft", "-f", "-", text=rules)
 
     blocked.wait_for_http("/readyz", 503, "relays")
