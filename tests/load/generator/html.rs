@@ -77,7 +77,9 @@ fn plot(title: &str, lines: &[Line], samples: &[Sample]) -> String {
     let top = (highest / step).ceil() * step;
     let seconds = samples.len().max(1);
     let x = |second: usize| WIDTH * second as f64 / seconds as f64;
-    let unmeasured = samples.iter().filter(|one| one.phase != Phase::Measuring);
+    let unmeasured = samples
+        .iter()
+        .take_while(|one| one.phase != Phase::Measuring);
     let start = x(unmeasured.count());
     let mut legend = String::new();
     let mut paths = String::new();
@@ -97,6 +99,9 @@ fn plot(title: &str, lines: &[Line], samples: &[Sample]) -> String {
          <path d='M0 0V{HEIGHT}H{WIDTH}' fill='none' stroke='#8c959f'/>{paths}\
          <g text-anchor='end'><text x='-6' y='4'>{top}</text><text x='-6' y='{HEIGHT}'>0</text>\
          <text x='{WIDTH}' y='157'>{seconds} s</text></g></svg></figure>",
-        WIDTH - start,
+        x(samples
+            .iter()
+            .filter(|one| one.phase == Phase::Measuring)
+            .count()),
     )
 }

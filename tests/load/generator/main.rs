@@ -4,6 +4,7 @@
 
 #![expect(clippy::print_stdout, reason = "prints progress and results")]
 
+mod call;
 mod html;
 mod participant;
 mod profile;
@@ -22,7 +23,7 @@ use profile::Profile;
 #[derive(Parser)]
 #[command(name = "flotilla-load", version)]
 struct Arguments {
-    /// The kind of rooms: voice, meeting, livestream or flash-crowd.
+    /// The kind of rooms: voice, calls, meeting, livestream or flash-crowd.
     profile: String,
     /// The server: ws://, wss://, http:// or https://. Participants take several URLs in turn.
     #[arg(
@@ -55,6 +56,12 @@ struct Arguments {
     /// Joins per second. The default is 20, and all at once for flash-crowd.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     join_rate: Option<u32>,
+    /// New calls per second, for the profile calls. The default is 10.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    call_rate: Option<u32>,
+    /// Duration of each call in seconds, for the profile calls. The default is 2.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=3_600))]
+    call_seconds: Option<u32>,
     /// Duration of the measurement, which begins when all have joined.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,

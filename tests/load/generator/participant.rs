@@ -55,6 +55,8 @@ pub(crate) struct Events {
     pub(crate) errors: Vec<String>,
     pub(crate) join_times: Vec<Duration>,
     pub(crate) first_packet_times: Vec<Duration>,
+    /// Times until a caller saw a change of its agent's attribute.
+    pub(crate) change_times: Vec<Duration>,
     /// Sampled times from a publisher to a subscriber, since they were last taken.
     pub(crate) latencies: Vec<Duration>,
 }
@@ -93,10 +95,10 @@ impl Load {
         self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn options(&self, number: u64, room: &str, publishes: bool) -> Options {
+    pub(crate) fn options(&self, number: u64, room: &str, publishes: bool) -> Options {
         let (url, local) = &self.servers[number as usize % self.servers.len()];
         let room = format!("load-{:06x}-{room}", self.run);
-        let grants = json!({ "roomJoin": true, "room": room, "canPublish": publishes });
+        let grants = json!({ "roomJoin": true, "room": room, "canPublish": publishes, "canUpdateOwnMetadata": self.profile.calls.is_some() });
         let token = token::sign_with((&self.key.0, &self.key.1), &format!("p{number}"), &grants);
         Options {
             bind: local.to_string(),
@@ -144,15 +146,26 @@ impl Load {
         let room = number / size;
         let seat = (number % size) as u32;
         let options = self.options(number, &room.to_string(), seat < self.profile.publishers);
-        if let Err(error) = self.attend(options, seat).await {
+        let result = async {
+            let mut attendee = self.enter(options, seat).await?;
+            let mut stop = self.stop.subscribe();
+            attendee.receive(stop.wait_for(|stop| *stop)).await;
+            attendee.leave().await
+        };
+        if let Err(error) = result.await {
             self.events().errors.push(describe(&error));
         }
     }
 
-    async fn attend(self: &Arc<Self>, options: Options, seat: u32) -> Result<()> {
+    /// Joins a room, and begins to publish.
+    pub(crate) async fn enter(
+        self: &Arc<Self>,
+        options: Options,
+        seat: u32,
+    ) -> Result<Attendee<'_>> {
         let begun = Instant::now();
         let publishes = options.publishes;
-        let mut client = Client::connect(options).await?;
+        let client = Client::connect(options).await?;
         self.events().join_times.push(begun.elapsed());
         let mut senders = JoinSet::new();
         if publishes {
@@ -165,45 +178,17 @@ impl Load {
             let (_, camera) = client.publish("camera", "video/VP8").await?;
             senders.spawn(self.clone().send_video(camera, kbps));
         }
-        self.events().connected += 1;
-        self.receive(&mut client, seat, begun).await;
-        self.events().connected -= 1;
-        senders.abort_all();
-        if !client.is_connected() {
-            return Err(client.into_error().await);
-        }
-        client.leave().await;
-        Ok(())
-    }
-
-    /// Records packets until the run or the session ends.
-    async fn receive(&self, client: &mut Client, seat: u32, begun: Instant) {
-        let mut tracks = HashSet::new();
         let expected = self.profile.subscriptions(seat);
-        let mut stop = self.stop.subscribe();
-        let mut check = tokio::time::interval(Duration::from_secs(1));
+        self.events().connected += 1;
         self.events().complete += u64::from(expected == 0);
-        loop {
-            let packet = tokio::select! {
-                Some(packet) = client.packets.recv() => packet,
-                _ = stop.wait_for(|stop| *stop) => return,
-                _ = check.tick() => {
-                    if client.is_connected() {
-                        continue;
-                    }
-                    self.events().complete -= u64::from(tracks.len() >= expected);
-                    return;
-                }
-            };
-            let mut events = self.events();
-            events.latencies.extend(synthetic::age(&packet.payload));
-            if tracks.insert(packet.track) {
-                events.complete += u64::from(tracks.len() == expected);
-                events
-                    .first_packet_times
-                    .extend((tracks.len() == 1).then(|| begun.elapsed()));
-            }
-        }
+        Ok(Attendee {
+            load: self,
+            client,
+            senders,
+            begun,
+            tracks: HashSet::new(),
+            expected,
+        })
     }
 
     /// Waits until a frame is due, and counts it.
@@ -257,8 +242,62 @@ impl Load {
     }
 }
 
+/// A participant that has joined.
+pub(crate) struct Attendee<'a> {
+    load: &'a Load,
+    pub(crate) client: Client,
+    senders: JoinSet<Result<()>>,
+    begun: Instant,
+    /// The tracks of which a packet has arrived.
+    tracks: HashSet<String>,
+    expected: usize,
+}
+
+impl Attendee<'_> {
+    pub(crate) fn has_all_tracks(&self) -> bool {
+        self.tracks.len() >= self.expected
+    }
+
+    /// Records packets until `end` resolves. Returns `None` if the session ends first.
+    pub(crate) async fn receive<T>(&mut self, end: impl Future<Output = T>) -> Option<T> {
+        let mut end = std::pin::pin!(end);
+        let mut check = tokio::time::interval(Duration::from_secs(1));
+        while self.client.is_connected() {
+            let packet = tokio::select! {
+                Some(packet) = self.client.packets.recv() => packet,
+                result = &mut end => return Some(result),
+                _ = check.tick() => continue,
+            };
+            let mut events = self.load.events();
+            let queued = packet.at.elapsed();
+            events
+                .latencies
+                .extend(synthetic::age(&packet.payload).map(|age| age.saturating_sub(queued)));
+            if self.tracks.insert(packet.track) {
+                events.complete += u64::from(self.tracks.len() == self.expected);
+                events.first_packet_times.extend(
+                    (self.tracks.len() == 1).then(|| self.begun.elapsed().saturating_sub(queued)),
+                );
+            }
+        }
+        None
+    }
+
+    /// Leaves the room. Fails with the cause if the session has ended before.
+    pub(crate) async fn leave(mut self) -> Result<()> {
+        self.load.events().connected -= 1;
+        self.senders.abort_all();
+        if !self.client.is_connected() {
+            self.load.events().complete -= u64::from(self.has_all_tracks());
+            return Err(self.client.into_error().await);
+        }
+        self.client.leave().await;
+        Ok(())
+    }
+}
+
 /// Returns an error's causes in one line. Some libraries repeat a cause in their own message.
-fn describe(error: &anyhow::Error) -> String {
+pub(crate) fn describe(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error
         .chain()

@@ -1,6 +1,6 @@
 //! The profiles: the size of the rooms, and what their participants publish.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use serde::Serialize;
 
 use crate::Arguments;
@@ -18,17 +18,59 @@ pub(crate) struct Profile {
     pub(crate) video_kbps: Option<u32>,
     /// Joins per second, or `None` for all at once.
     pub(crate) join_rate: Option<u32>,
+    /// Set if the rooms begin and end during the run.
+    pub(crate) calls: Option<Calls>,
+}
+
+/// Short calls that begin at a fixed rate.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Calls {
+    pub(crate) per_second: u32,
+    /// Duration of a call, from the time at which both hear each other.
+    pub(crate) seconds: u32,
+}
+
+impl Calls {
+    /// Returns the time after which as many calls end as begin.
+    pub(crate) const fn warm_up_seconds(self) -> u32 {
+        self.seconds + 2
+    }
 }
 
 impl Profile {
     pub(crate) fn of(arguments: &Arguments) -> Result<Self> {
+        let calls = (arguments.profile == "calls").then(|| Calls {
+            per_second: arguments.call_rate.unwrap_or(10),
+            seconds: arguments.call_seconds.unwrap_or(2),
+        });
+        ensure!(
+            calls.is_some() || arguments.call_rate.or(arguments.call_seconds).is_none(),
+            "--call-rate and --call-seconds need the profile calls"
+        );
+        ensure!(
+            calls.is_none()
+                || arguments
+                    .rooms
+                    .or(arguments.size)
+                    .or(arguments.join_rate)
+                    .is_none(),
+            "the profile calls takes --call-rate, and not --rooms, --size or --join-rate"
+        );
+        let call_count = calls.map_or(0, |calls| {
+            calls
+                .per_second
+                .saturating_mul(calls.warm_up_seconds().saturating_add(arguments.seconds))
+        });
         let (rooms, size, is_broadcast, video_kbps, join_rate) = match arguments.profile.as_str() {
             "voice" => (50, 2, false, None, Some(20)),
+            "calls" => (call_count, 2, false, None, None),
             "meeting" => (4, 6, false, Some(800), Some(20)),
             "livestream" => (1, 101, true, Some(1500), Some(20)),
             "flash-crowd" => (1, 201, true, Some(500), None),
             other => {
-                bail!("unknown profile `{other}`: use voice, meeting, livestream or flash-crowd")
+                bail!(
+                    "unknown profile `{other}`: use voice, calls, meeting, livestream or flash-crowd"
+                )
             }
         };
         let size = arguments.size.unwrap_or(size);
@@ -39,6 +81,7 @@ impl Profile {
             publishers: if is_broadcast { 1 } else { size },
             video_kbps: arguments.video_kbps.or(video_kbps),
             join_rate: arguments.join_rate.or(join_rate),
+            calls,
         })
     }
 

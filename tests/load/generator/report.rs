@@ -15,6 +15,8 @@ const CPU_PERCENT_MAX: f64 = 85.0;
 const LATE_PERCENT_MAX: f64 = 2.0;
 /// A server keeps up if this share of the packets arrives.
 const DELIVERED_PERCENT_MIN: f64 = 99.0;
+/// A server sustains a rate of calls only if 99 % have media this soon. Otherwise a queue is growing.
+const CALL_SETUP_MS_MAX: f64 = 3000.0;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -22,6 +24,7 @@ pub(crate) enum Phase {
     Joining,
     WarmUp,
     Measuring,
+    Ending,
 }
 
 /// The median and the 99th percentile, in milliseconds. Both are 0 without values.
@@ -81,6 +84,7 @@ impl fmt::Display for Sample {
             Phase::Joining => "joining",
             Phase::WarmUp => "warm-up",
             Phase::Measuring => "measuring",
+            Phase::Ending => "ending",
         };
         write!(
             f,
@@ -122,6 +126,8 @@ pub(crate) struct Report {
     latency_ms: Percentiles,
     join_ms: Percentiles,
     first_packet_ms: Percentiles,
+    /// Time until a caller saw a change of its agent's attribute.
+    change_ms: Percentiles,
     generator_cpu_percent: f64,
     late_frames_percent: f64,
     pub(crate) samples: Vec<Sample>,
@@ -145,14 +151,23 @@ impl Report {
             received / (received + mean(|one| one.lost_per_second).max(0.0)).max(1.0);
         // A participant that has failed sends nothing, so `expected` misses its packets.
         let present = mean(|one| one.connected as f64) / profile.participants() as f64;
-        let delivered_percent = 100.0 * without_gaps.min(present * received / expected.max(1.0));
+        // A caller also sends before its agent has subscribed, so only gaps count.
+        let of_expected = if profile.calls.is_some() {
+            1.0
+        } else {
+            present * received / expected.max(1.0)
+        };
+        let delivered_percent = 100.0 * without_gaps.min(of_expected);
         let generator_cpu_percent = mean(|one| one.generator_cpu_percent);
         let late_frames_percent = mean(|one| one.late_frames_percent);
         let mut errors = BTreeMap::new();
         for error in &events.errors {
             *errors.entry(error.clone()).or_default() += 1;
         }
-        let is_served = errors.is_empty() && events.complete == profile.participants();
+        let first_packet_ms = Percentiles::of(&mut events.first_packet_times);
+        let is_served = errors.is_empty()
+            && events.complete == profile.participants()
+            && (profile.calls.is_none() || first_packet_ms.p99 <= CALL_SETUP_MS_MAX);
         Self {
             outcome: Outcome::of(
                 generator_cpu_percent > CPU_PERCENT_MAX || late_frames_percent > LATE_PERCENT_MAX,
@@ -166,7 +181,8 @@ impl Report {
             delivered_percent,
             latency_ms: Percentiles::of(latencies),
             join_ms: Percentiles::of(&mut events.join_times),
-            first_packet_ms: Percentiles::of(&mut events.first_packet_times),
+            first_packet_ms,
+            change_ms: Percentiles::of(&mut events.change_times),
             generator_cpu_percent,
             late_frames_percent,
             samples,
@@ -203,6 +219,23 @@ impl Report {
                 format!("{:.1} %", self.late_frames_percent),
             ),
         ];
+        if let Some(calls) = self.profile.calls {
+            let failed: usize = self.errors.values().sum();
+            rows.insert(
+                0,
+                (
+                    "calls",
+                    format!(
+                        "{} a second, {failed} of {} failed",
+                        calls.per_second, self.profile.rooms
+                    ),
+                ),
+            );
+            rows.push((
+                "attribute change, p50 / p99",
+                format!("{} ms", self.change_ms),
+            ));
+        }
         let errors = self.errors.iter();
         rows.extend(errors.map(|(error, count)| ("error", format!("{count} × {error}"))));
         rows
@@ -251,6 +284,7 @@ mod tests {
             publishers: 2,
             video_kbps: None,
             join_rate: None,
+            calls: None,
         };
         let mut sample = Sample {
             second: 1,

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use testkit::client::Reading;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::Arguments;
 use crate::participant::Load;
-use crate::profile::Profile;
+use crate::profile::{Calls, Profile};
 use crate::report::{Outcome, Percentiles, Phase, Report, Sample};
 
 /// Seconds that the measurement waits after the last join, for every track to arrive.
@@ -86,7 +86,23 @@ impl Sampler {
         }
     }
 
-    async fn run(&mut self, seconds: u32) {
+    async fn run(&mut self, seconds: u32, participants: &JoinHandle<()>) {
+        let calls = self.load.profile.calls;
+        if calls.is_none() {
+            self.await_joins().await;
+        }
+        let warm_up = calls.map_or(WARM_UP_SECONDS, Calls::warm_up_seconds);
+        for (phase, seconds) in [(Phase::WarmUp, warm_up), (Phase::Measuring, seconds)] {
+            for _ in 0..seconds {
+                self.sample(phase).await;
+            }
+        }
+        while calls.is_some() && !participants.is_finished() {
+            self.sample(Phase::Ending).await;
+        }
+    }
+
+    async fn await_joins(&mut self) {
         let load = self.load.clone();
         let total = self.load.profile.participants();
         let is_pending = |done: fn(&crate::participant::Events) -> u64| {
@@ -99,30 +115,31 @@ impl Sampler {
         for _ in (0..SETTLE_SECONDS_MAX).take_while(|_| is_pending(|events| events.complete)) {
             self.sample(Phase::Joining).await;
         }
-        for (phase, seconds) in [
-            (Phase::WarmUp, WARM_UP_SECONDS),
-            (Phase::Measuring, seconds),
-        ] {
-            for _ in 0..seconds {
-                self.sample(phase).await;
-            }
-        }
     }
 }
 
-/// Starts each participant at its time. Ends when all have left.
+/// Starts each participant or call at its time. Ends when all have left.
 async fn start_participants(load: Arc<Load>) {
     let start = tokio::time::Instant::now();
     let mut participants = JoinSet::new();
-    for number in 0..load.profile.participants() {
-        if let Some(rate) = load.profile.join_rate {
+    let profile = &load.profile;
+    let (count, rate) = match profile.calls {
+        Some(calls) => (profile.rooms.into(), Some(calls.per_second)),
+        None => (profile.participants(), profile.join_rate),
+    };
+    for number in 0..count {
+        if let Some(rate) = rate {
             let delay = Duration::from_secs_f64(number as f64 / f64::from(rate));
             tokio::time::sleep_until(start + delay).await;
         }
         if *load.stop.borrow() {
             break;
         }
-        participants.spawn(load.clone().participate(number));
+        match profile.calls {
+            Some(calls) => participants.spawn(load.clone().call(calls, number)),
+            None => participants.spawn(load.clone().participate(number)),
+        };
+        while participants.try_join_next().is_some() {}
     }
     participants.join_all().await;
 }
@@ -146,7 +163,7 @@ pub(crate) async fn run(arguments: &Arguments, profile: Profile) -> Result<Repor
     (sampler.ticks).set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut terminate = signal(SignalKind::terminate())?;
     let is_complete = tokio::select! {
-        () = sampler.run(arguments.seconds) => true,
+        () = sampler.run(arguments.seconds, &participants) => true,
         _ = tokio::signal::ctrl_c() => false,
         _ = terminate.recv() => false,
     };
