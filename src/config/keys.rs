@@ -203,8 +203,8 @@ const KEYS: &[Key] = &[
     node(
         "rtc.udp_port",
         "port, or \"first-last\"",
-        "7882",
-        "UDP ports of media, one per shard. Give a range with a port per core, so that media uses all cores. Clients and the other nodes' relays must reach them all.",
+        "7882-7945; 7882 with `development`",
+        "UDP ports of media. A node takes one per core, from the first on. Clients and the other nodes' relays must reach all that it takes.",
     ),
     node(
         "rtc.tcp_port",
@@ -361,6 +361,12 @@ const KEYS: &[Key] = &[
         "bytes per second",
         "0",
         "Received plus sent media, averaged over 10 s, at which this node is full. Other nodes get new participants, or they get 503. Reconnects are exempt. 0 or less: no limit.",
+    ),
+    node(
+        "limit.commit_latency",
+        "duration",
+        "100ms",
+        "If many changes of its participants take longer to commit, for two seconds, a node starts no new calls. Other nodes get them, or they get 503. `0s`: no limit.",
     ),
     node(
         "limit.shard_load_percent",

@@ -28,6 +28,7 @@
 
 pub mod audience;
 pub mod autopilot;
+pub mod backlog;
 pub mod bootstrap;
 pub mod detours;
 pub mod drain;

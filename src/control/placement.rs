@@ -48,6 +48,10 @@ pub struct Occupancy {
     pub sessions_max: usize,
     /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
     pub is_overloaded: bool,
+    /// Whether commits are late ([`crate::backlog`]).
+    pub has_backlog: bool,
+    /// Whether the room has a client on any node.
+    pub is_running: bool,
     /// Whether the room has viewers. They get the least loaded shard, and not the room's.
     pub has_audience: bool,
     /// The load of the room's shard.
@@ -70,6 +74,9 @@ pub enum Full {
     /// See [`Occupancy::shard_percent_max`].
     #[error("this node is full: its media thread is above `limit.shard_load_percent`")]
     Shard,
+    /// See [`Occupancy::has_backlog`].
+    #[error("this node starts no new calls: commits take longer than `limit.commit_latency`")]
+    Backlog,
 }
 
 /// Returns why a node with this occupancy refuses a client.
@@ -87,6 +94,8 @@ pub fn fullness(node: Occupancy, demand: Demand) -> Option<Full> {
         // Some SDKs need a full reconnect for a takeover, so the load limits must not refuse it.
         Demand::Rejoin => None,
         Demand::Join if node.is_overloaded => Some(Full::Overloaded),
+        // A caller without its agent would waste the work that its join has cost.
+        Demand::Join if node.has_backlog && !node.is_running => Some(Full::Backlog),
         Demand::Join => (1..=load)
             .contains(&node.shard_percent_max)
             .then_some(Full::Shard),
@@ -231,6 +240,23 @@ mod tests {
             ),
             (busy, Some(Full::Shard), None),
             (audience, None, None),
+            (
+                Occupancy {
+                    has_backlog: true,
+                    ..audience
+                },
+                Some(Full::Backlog),
+                None,
+            ),
+            (
+                Occupancy {
+                    has_backlog: true,
+                    is_running: true,
+                    ..audience
+                },
+                None,
+                None,
+            ),
             (
                 Occupancy {
                     least_shard_percent: 90,

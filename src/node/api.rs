@@ -205,8 +205,9 @@ fn bearer(headers: &HeaderMap) -> &str {
     }
 }
 
-/// Builds a plain text response.
+/// Builds a plain text response. Status 503 gets a `Retry-After` header (RFC 9110 §10.2.3).
 fn text(status: u16, text: impl Into<String>) -> Response {
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    (status, text.into()).into_response()
+    let retry = (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(header::RETRY_AFTER, "5")]);
+    (status, retry, text.into()).into_response()
 }

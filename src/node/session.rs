@@ -3,9 +3,10 @@
 //! A join runs before the WebSocket is accepted, so a refused client gets an HTTP error. If a
 //! client resumes a session from another node, the task starts a takeover ([`crate::takeover`]).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use flotilla_control::backlog::Backlog;
 use flotilla_model::command::Command;
 use flotilla_model::id::UnixMillis;
 use flotilla_raft::Group;
@@ -58,6 +59,8 @@ pub struct Sessions {
     writes: WriteRates,
     /// Rate limiter for Raft log writes, shared by all server API calls.
     api_budget: Mutex<WriteBudget>,
+    /// Each session records its proposal here, and each join reads it.
+    backlog: Mutex<Backlog>,
 }
 
 /// A join that the cluster has accepted, before the client's WebSocket upgrade.
@@ -92,6 +95,7 @@ impl Sessions {
             audience,
             metrics,
             writes,
+            backlog: Mutex::default(),
             api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
         })
     }
@@ -156,6 +160,10 @@ impl Sessions {
                 .observe(started.elapsed().as_secs_f64() * 1000.0);
         }
         result.map(|response| (inbox, response))
+    }
+
+    pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a command against the server API's write rate limit. Returns false if the limit is

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, candidates, fullness};
@@ -77,6 +77,14 @@ impl Shared {
             },
             sessions_max: self.config.participants_max as usize,
             is_overloaded: self.overloaded.load(Ordering::Relaxed),
+            has_backlog: self
+                .sessions
+                .backlog()
+                .is_overloaded(Instant::now(), self.config.limit.commit_latency),
+            is_running: state
+                .rooms
+                .get(&room)
+                .is_some_and(|one| one.nodes().next().is_some()),
             has_audience: state
                 .rooms
                 .get(&room)
@@ -189,8 +197,6 @@ impl Shared {
         info!(%room, identity = identity.as_str(), status = 503, reason, "participant refused");
         let refused = &self.metrics.upgrades_refused;
         refused.with_label_values(&["503"]).inc();
-        let mut response = text(503, reason);
-        response.headers_mut().insert(header::RETRY_AFTER, 5.into());
-        response
+        text(503, reason)
     }
 }

@@ -1,6 +1,7 @@
 //! Executes a session's proposal: in the Raft log, or on this node if its participant is a viewer.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use flotilla_model::command::{Command, Join, Origin, Rejection, Reply};
 use flotilla_model::id::RequestId;
@@ -29,6 +30,18 @@ pub(super) enum Role {
     MayBeViewer(u16),
     /// The participant is a viewer, unless its promotion has just committed.
     Viewer,
+}
+
+/// Keeps a proposal in the node's backlog until it is dropped.
+struct PendingProposal<'a> {
+    node: &'a Sessions,
+    ticket: u64,
+}
+
+impl Drop for PendingProposal<'_> {
+    fn drop(&mut self) {
+        self.node.backlog().end(self.ticket);
+    }
 }
 
 impl Commit {
@@ -102,6 +115,10 @@ impl Commit {
             .state()
             .check_origin(&self.origin, &command)?;
         let group = self.node.group.with_origin(self.origin.clone());
+        let _pending = PendingProposal {
+            ticket: self.node.backlog().begin(Instant::now()),
+            node: &self.node,
+        };
         let proposed = if self.is_unsettled {
             group.propose(request, command).await
         } else {
