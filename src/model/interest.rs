@@ -48,7 +48,11 @@ impl Interest {
                 Event::NodeChanged(_) | Event::NodeRemoved(_) => interest.is_global = true,
                 Event::Room { room, change, .. } => {
                     if let RoomEvent::ParticipantJoined(participant) = change {
-                        interest.nodes.extend(state.standbys(participant));
+                        interest.nodes.extend(
+                            state
+                                .standbys(participant)
+                                .chain(state.data_standby(room, participant.home)),
+                        );
                     }
                     let room = state.rooms.get(room).or_else(|| before.rooms.get(room));
                     interest.is_global |=
@@ -91,7 +95,9 @@ fn changes_admission(state: &State, room: &Room, change: &RoomEvent) -> bool {
             let first = serving
                 .map(|node| node.id)
                 .max_by_key(|node| weight(room.name.as_str(), *node));
-            room.participants.len() > 2
+            // The next request of a WHIP or WHEP client may reach any node.
+            !participant.has_signalling()
+                || room.participants.len() > 2
                 || !room.audience_nodes().is_empty()
                 || state.nodes.contains_key(&participant.home) && first != Some(participant.home)
         }
@@ -171,8 +177,14 @@ mod tests {
             .participants
             .values()
             .flat_map(|one| state.standbys(one));
-        assert_eq!(joined.nodes, standbys.chain([NodeId(home)]).collect());
-        assert_eq!((joined.is_global, joined.nodes.len()), (false, 3));
+        assert_eq!(
+            joined.nodes,
+            standbys
+                .chain([NodeId(home)])
+                .chain(state.data_standby(&room.name, NodeId(home)))
+                .collect()
+        );
+        assert!(!joined.is_global && joined.nodes.len() <= 4);
         let other = home % 9 + 1;
         let revocation = Command::Leave {
             room: "r".into(),

@@ -312,7 +312,7 @@ impl Hub {
             .await;
     }
 
-    /// Waits until a message for a client has arrived before the log entries that precede it.
+    /// Waits until a message has arrived before the log entries that precede it.
     pub async fn awaits_log(&self) {
         self.shared.awaits_log.notified().await;
     }

@@ -226,7 +226,13 @@ async fn check_playback(shared: &Shared, connect: &Connect) -> Result<(), HttpEr
         (connect.parameters.http.iter())
             .try_for_each(|http| http.choose_tracks(room, is_allowed).map(drop))
     };
-    if check().is_ok() {
+    let state = shared.group.state();
+    let may_be_behind = connect.parameters.add_tracks.is_empty()
+        && state
+            .rooms
+            .get(&rtc::room_of(connect))
+            .is_some_and(|room| !room.is_served_by(shared.node));
+    if !may_be_behind && check().is_ok() {
         return Ok(());
     }
     // This node may not have applied the stream's start yet.

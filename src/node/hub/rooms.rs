@@ -104,6 +104,7 @@ pub struct Rooms {
     /// Messages from each node, deferred until this node has applied the state revision at which
     /// they were sent.
     deferred: BTreeMap<NodeId, DeferredQueue>,
+    dependencies: deferred::Dependencies,
     /// Id of the last replay request that this node sent.
     last_request_id: u64,
     outgoing: Vec<Outgoing>,
@@ -268,6 +269,7 @@ impl Rooms {
             rooms: BTreeMap::new(),
             tracks: BTreeMap::new(),
             deferred: BTreeMap::new(),
+            dependencies: deferred::Dependencies::default(),
             last_request_id: 0,
             outgoing: Vec::new(),
             departures: Departures::default(),
@@ -284,6 +286,11 @@ impl Rooms {
 
     /// Drains the messages queued for other nodes, in order.
     pub fn take_outgoing(&mut self) -> Vec<Outgoing> {
+        for outgoing in &mut self.outgoing {
+            if self.state.nodes.contains_key(&outgoing.to) {
+                self.dependencies.apply(&mut outgoing.body);
+            }
+        }
         std::mem::take(&mut self.outgoing)
     }
 
@@ -490,6 +497,7 @@ impl Rooms {
         let before = &change.before;
         let clocks = Now { instant: now, wall };
         for (index, event) in change.events.iter().enumerate() {
+            self.dependencies.record(change.revision, event);
             let (name, event) = match event {
                 Event::Room { room, change, .. } => (room, change),
                 Event::NodeChanged(node) | Event::NodeRemoved(node) => {
@@ -615,6 +623,7 @@ impl Rooms {
             }
         }
         self.revision = state.revision;
+        self.dependencies = deferred::Dependencies::after_gap(state.revision);
         let before = std::mem::replace(&mut self.state, Arc::clone(&state));
         self.former_homes.handle_gap(now, &before, &state);
         for node in before.all_nodes() {

@@ -221,6 +221,7 @@ impl LocalNode {
     /// revision that is not applied yet.
     fn data(&self, draw: &mut Draw<'_>) -> Data {
         Data {
+            awaited_revision: None,
             room: "r".to_owned(),
             channel: u32::from(draw.byte() % 4),
             from: sid(NAMES[draw.number(NAMES.len())]).to_string(),

@@ -263,6 +263,7 @@ impl AdminService {
         &self,
         request: proto::GetStateHashRequest,
     ) -> Result<proto::GetStateHashResponse, Status> {
+        self.catch_up().await;
         let applied = match request.log_index {
             0 => self.context.group.applied(),
             index => self.applied_at(index)?,

@@ -10,6 +10,9 @@ use super::stream::{Changes, Streams};
 use super::{AdminContext, error, proto};
 use crate::backup::Backup;
 
+/// By this time, the held changes have arrived even without a read.
+const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
+
 /// Size of one message of a backup. gRPC clients accept 4 MiB by default.
 const BACKUP_CHUNK_BYTES: usize = 1 << 20;
 
@@ -28,6 +31,12 @@ impl AdminService {
             context,
             streams: Streams::new(stopping),
         }
+    }
+
+    /// Fetches the changes that the leader holds back for this node. Without a quorum, it gives up after
+    /// [`CATCH_UP_TIMEOUT`].
+    pub(super) async fn catch_up(&self) {
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.context.group.read()).await;
     }
 
     /// Returns the applied state. Unless `consistency` allows stale reads, it first waits for a
@@ -195,6 +204,7 @@ impl Admin for AdminService {
         {
             return Err(super::Starting(crate::api::health::STARTING.to_owned()).into());
         }
+        self.catch_up().await;
         self.changes(request.into_inner()).map(Response::new)
     }
 

@@ -36,6 +36,7 @@ pub(in crate::hub) fn to_proto(
         payload: message.payload.clone(),
         only: only.map(|sid| sid.0.clone()).unwrap_or_default(),
         revision: revision.0,
+        awaited_revision: None,
         age_ms: u32::try_from(age.as_millis()).unwrap_or(u32::MAX),
         log_time: sent.log_time.0,
         sender: message.sender.clone(),

@@ -3,22 +3,21 @@
 //! This node can determine a message's recipients only after it reaches the sending node's state
 //! revision. [`Rooms`] owns the queues.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use flotilla_model::id::{BootId, NodeId, Revision};
+use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::id::{BootId, NodeId, Revision, RoomName};
 use prost::Message as _;
 
 use super::Rooms;
-use crate::mesh::proto;
+use crate::mesh::{Body, proto};
 
 /// Deferred messages from one node, oldest first.
 #[derive(Default)]
 pub(super) struct DeferredQueue {
     waiting: VecDeque<(Instant, Deferred)>,
     bytes: usize,
-    /// Number of messages that are [`Deferred::is_urgent`].
-    urgent: usize,
 }
 
 /// A message that is deferred until this node reaches the sender's revision.
@@ -31,13 +30,9 @@ pub(super) enum Deferred {
 }
 
 impl Deferred {
-    fn is_urgent(&self) -> bool {
-        !matches!(self, Self::Data(data) if is_standby_copy(data))
-    }
-
-    const fn revision(&self) -> u64 {
+    fn revision(&self) -> u64 {
         match self {
-            Self::Data(data) => data.revision,
+            Self::Data(data) => data.awaited_revision.unwrap_or(data.revision),
             Self::ReplayRequest(request) => request.revision,
             Self::ReplayEnd(..) => 0,
         }
@@ -63,7 +58,6 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(1);
 impl DeferredQueue {
     pub(super) fn push(&mut self, now: Instant, waiting: Deferred) {
         self.bytes += waiting.len();
-        self.urgent += usize::from(waiting.is_urgent());
         self.waiting.push_back((now, waiting));
     }
 
@@ -78,7 +72,6 @@ impl DeferredQueue {
         }
         let (_, waiting) = self.waiting.pop_front()?;
         self.bytes -= waiting.len();
-        self.urgent -= usize::from(waiting.is_urgent());
         Some(waiting)
     }
 
@@ -92,12 +85,89 @@ pub(super) fn is_standby_copy(data: &proto::Data) -> bool {
     data.only == data.from && !data.from.is_empty()
 }
 
+/// The revisions that the messages of each room depend on. The leader sends those at once to the messages'
+/// receivers. Waiting for any later one would stop messages while the region has no leader.
+#[derive(Default)]
+pub(super) struct Dependencies {
+    /// The last change of a node, or the last gap in the feed.
+    floor: Revision,
+    /// The rooms that have changed since the last gap.
+    rooms: HashMap<RoomName, RoomRevisions>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct RoomRevisions {
+    changed: Revision,
+    /// The last join or move. A standby needs no more.
+    entered: Revision,
+}
+
+impl Dependencies {
+    pub(super) fn after_gap(floor: Revision) -> Self {
+        Self {
+            floor,
+            rooms: HashMap::new(),
+        }
+    }
+
+    pub(super) fn record(&mut self, revision: Revision, event: &Event) {
+        match event {
+            Event::NodeChanged(_) | Event::NodeRemoved(_) => self.floor = revision,
+            Event::Room {
+                room,
+                change: RoomEvent::Closed(_),
+                ..
+            } => _ = self.rooms.remove(room),
+            Event::Room { room, change, .. } => {
+                let revisions = self.rooms.entry(room.clone()).or_default();
+                revisions.changed = revision;
+                if matches!(
+                    change,
+                    RoomEvent::ParticipantJoined(_) | RoomEvent::ParticipantMoved { .. }
+                ) {
+                    revisions.entered = revision;
+                }
+            }
+        }
+    }
+
+    /// Lowers the revision for which a node of this region defers a message.
+    pub(super) fn apply(&self, body: &mut Body) {
+        let awaited = |room: &str, is_copy| {
+            let revisions = self
+                .rooms
+                .get(&RoomName::from(room))
+                .copied()
+                .unwrap_or_default();
+            self.floor
+                .max(if is_copy {
+                    revisions.entered
+                } else {
+                    revisions.changed
+                })
+                .0
+        };
+        match body {
+            Body::Data(data) => {
+                data.awaited_revision = Some(
+                    data.revision
+                        .min(awaited(&data.room, is_standby_copy(data))),
+                )
+            }
+            Body::ReplayRequest(request) => {
+                request.revision = request.revision.min(awaited(&request.room, false))
+            }
+            _ => {}
+        }
+    }
+}
+
 impl Rooms {
-    /// Returns whether a client waits for a deferred message. The leader may be holding back the
-    /// sender's revision, because its changes concern other rooms.
+    /// Returns whether a message is deferred. The leader may be holding back its revision, for example
+    /// that of an import from another region.
     #[must_use]
     pub fn awaits_log(&self) -> bool {
-        self.deferred.values().any(|queue| queue.urgent > 0)
+        !self.deferred.is_empty()
     }
 
     /// Defers a message until this node has applied the revision at which it was sent.
@@ -140,5 +210,45 @@ impl Rooms {
         self.state.node(node).map_or(Revision(0), |node| {
             self.state.regions.imported(&node.region)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_model::id::Version;
+
+    use super::*;
+
+    #[test]
+    fn message_waits_for_its_own_room_and_the_nodes_but_not_for_other_rooms() {
+        let update = |room: &str| Event::Room {
+            room: room.into(),
+            version: Version(1),
+            change: RoomEvent::Updated,
+        };
+        let mut dependencies = Dependencies::after_gap(Revision(1));
+        for (revision, event, expected) in [
+            (2, update("other"), [1, 1]),
+            (3, update("r"), [3, 1]),
+            (4, update("other"), [3, 1]),
+            (5, Event::NodeChanged(NodeId(1)), [5, 5]),
+        ] {
+            dependencies.record(Revision(revision), &event);
+            let awaited = ["", "PA_sender"].map(|only| {
+                let mut body = Body::Data(proto::Data {
+                    room: "r".into(),
+                    from: "PA_sender".into(),
+                    only: only.into(),
+                    revision,
+                    ..Default::default()
+                });
+                dependencies.apply(&mut body);
+                let Body::Data(data) = body else {
+                    unreachable!("the kind stays")
+                };
+                Deferred::Data(data).revision()
+            });
+            assert_eq!(awaited, expected, "{event:?}");
+        }
     }
 }
