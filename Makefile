@@ -154,7 +154,7 @@ quality: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## m
 	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
 		tests/quality/run.mjs
 
-bench-scale: need-root+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure large audiences (SCENARIO="audience count=10000")
+bench-scale: need-root+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure audiences or calls (SCENARIO="audience count=10000")
 	tests/setup.sh bench
 	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
 		tests/scale/run.py $(SCENARIO)

@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn storage_health_report_shows_disk_commit_latency_and_whether_a_commit_is_pending() {
+    fn storage_health_report_shows_disk_commit_delay_and_whether_a_commit_is_pending() {
         let cell = HealthCell::new();
         let began = cell.opened;
         cell.commit_began(began);

@@ -130,7 +130,7 @@ impl Node {
                 "seeds": seeds,
             },
             // Tests must not depend on the machine's load.
-            "limit": { "shard_load_percent": 0 },
+            "limit": { "shard_load_percent": 0, "commit_delay": "0s" },
             "admin": { "bind": admin_address, "token": ADMIN_TOKEN },
         });
 

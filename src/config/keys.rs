@@ -363,10 +363,10 @@ const KEYS: &[Key] = &[
         "Received plus sent media, averaged over 10 s, at which this node is full. Other nodes get new participants, or they get 503. Reconnects are exempt. 0 or less: no limit.",
     ),
     node(
-        "limit.commit_latency",
+        "limit.commit_delay",
         "duration",
-        "100ms",
-        "If many changes of its participants take longer to commit, for two seconds, a node starts no new calls. Other nodes get them, or they get 503. `0s`: no limit.",
+        "40ms",
+        "If its participants' changes take this much longer to commit than the fastest recent one, a node limits the rate of new calls. Other nodes get the rest, or they get 503. `0s`: no limit.",
     ),
     node(
         "limit.shard_load_percent",

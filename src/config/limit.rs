@@ -96,9 +96,9 @@ pub struct NodeLimits {
     pub bytes_per_sec: usize,
     /// Load of a media thread, in percent, at which this node refuses joins. 0 means no limit.
     pub shard_load_percent: u32,
-    /// Commit time above which a change counts as late. Many late ones refuse new calls. Zero means no limit.
+    /// Mean queueing delay of proposals above which this node limits new calls. Zero means no limit.
     #[serde(deserialize_with = "period")]
-    pub commit_latency: Duration,
+    pub commit_delay: Duration,
     /// Maximum audio tracks that one participant receives.
     #[serde(deserialize_with = "limit")]
     pub subscription_limit_audio: usize,
@@ -154,7 +154,7 @@ impl Default for NodeLimits {
             num_tracks: 0,
             bytes_per_sec: 0,
             shard_load_percent: 85,
-            commit_latency: Duration::from_millis(100),
+            commit_delay: Duration::from_millis(40),
             subscription_limit_audio: 0,
             subscription_limit_video: 0,
             max_lk_attributes_size: 65_536,

@@ -48,7 +48,7 @@ pub struct Occupancy {
     pub sessions_max: usize,
     /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
     pub is_overloaded: bool,
-    /// Whether commits are late ([`crate::backlog`]).
+    /// Whether the node has reached its rate of new calls ([`crate::backlog`]).
     pub has_backlog: bool,
     /// Whether the room has a client on any node.
     pub is_running: bool,
@@ -75,7 +75,7 @@ pub enum Full {
     #[error("this node is full: its media thread is above `limit.shard_load_percent`")]
     Shard,
     /// See [`Occupancy::has_backlog`].
-    #[error("this node starts no new calls: commits take longer than `limit.commit_latency`")]
+    #[error("this node is full: its commits wait longer than `limit.commit_delay`")]
     Backlog,
 }
 

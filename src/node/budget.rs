@@ -31,6 +31,8 @@ pub struct WriteRates {
     pub session: WriteRate,
     /// The limit for all server API calls together.
     pub api: WriteRate,
+    /// `limit.commit_delay`.
+    pub commit_delay: Duration,
 }
 
 /// Rate limiter for the Raft log writes of one session, or of the server API.

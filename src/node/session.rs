@@ -95,7 +95,7 @@ impl Sessions {
             audience,
             metrics,
             writes,
-            backlog: Mutex::default(),
+            backlog: Mutex::new(Backlog::new(Instant::now(), writes.commit_delay)),
             api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
         })
     }
@@ -142,6 +142,9 @@ impl Sessions {
             wall: UnixMillis(wall_clock_ms()),
         };
         let session = Session::join_as(started, joining, former);
+        if !self.group.state().has_clients_in_room(session.room()) {
+            self.backlog().count_call(started);
+        }
         if !is_registered {
             self.hub
                 .register(session.room(), session.sid(), session.identity(), &inbox);

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures large rooms. Needs root, two idle cores, Go, iproute2 and ethtool.
+"""Measures large rooms and short calls. Needs root, two idle cores, Go, iproute2 and ethtool.
 
     run.py [SCENARIO [NAME=VALUE ...]]
 
@@ -16,12 +16,13 @@ import math
 import os
 import signal
 import statistics
+import subprocess
 import sys
 import time
 
 from clients import Browser, Clients, build_client
-from network import Network, wait_until
-from servers import Servers, WebhookReceiver
+from network import Network, cpu_seconds, wait_until
+from servers import KEY, SECRET, Servers, WebhookReceiver
 from usage import Usage, per_second
 
 ROOM = "show"
@@ -371,6 +372,42 @@ def stream_quality(clients):
     return quality
 
 
+def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit_delay="40ms"):
+    """Runs the profile `calls` of the `flotilla-load` beside FLOTILLA_BIN, at each of `rates` calls a second.
+
+    CPU per call is that of all nodes and of LiveKit's Redis. It includes the audio, and excludes the cost at rest.
+    """
+    generator = os.path.join(os.path.dirname(os.environ["FLOTILLA_BIN"]), "flotilla-load")
+    for rate in rates:
+        with Network() as network:
+            servers = Servers(network, ["region"] * nodes, {"limit": {"commit_delay": commit_delay}}, cores, server)
+
+            def server_cpu():
+                return sum(cpu_seconds(process) for process in [*servers.nodes, servers.redis] if process)
+
+            time.sleep(3)
+            before = server_cpu()
+            time.sleep(2)
+            rest = (server_cpu() - before) / 2
+            log, before, begun = servers.log_position(), server_cpu(), time.monotonic()
+            options = {"url": ",".join(servers.urls), "api-key": KEY, "api-secret": SECRET, "call-rate": rate,
+                       "seconds": seconds, "output": network.folder / "calls"}
+            command = [generator, "calls", *(f"--{name}={value}" for name, value in options.items())]
+            network.start([*network.client_prefix, "taskset", "-c", "1", *command], stdout=subprocess.DEVNULL).wait()
+            cpu = server_cpu() - before - rest * (time.monotonic() - begun)
+            result = json.loads((network.folder / "calls.json").read_text())
+            completed = result["profile"]["rooms"] - sum(result["errors"].values())
+            report(
+                server=server, nodes=nodes, rate=rate, outcome=result["outcome"]["name"], completed=completed,
+                cpu_ms_per_call=cpu * 1e3 / max(completed, 1),
+                entries_per_call=servers.log_growth(log)["entries"] / max(completed, 1),
+                **{name: [round(value, 1) for value in result[name].values()]
+                   for name in ("join_ms", "first_packet_ms", "change_ms", "latency_ms")},
+                **{name: result[name] for name in ("delivered_percent", "generator_cpu_percent", "errors")},
+                warnings=servers.warnings(),
+            )
+
+
 def check():
     """Fails if viewers beyond 500 write to the log, or a join at 2,000 takes over 1.5 times the CPU of one at 250.
 
@@ -399,7 +436,7 @@ def check():
     sys.exit(not has_passed)
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat]}
+SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat, calls]}
 
 
 def parse_value(text):

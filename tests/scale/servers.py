@@ -9,6 +9,7 @@ import os
 import pathlib
 import re
 import secrets
+import socket
 import subprocess
 import threading
 import time
@@ -42,7 +43,11 @@ class Servers:
     def __init__(self, network, regions, config, cores="0", server="flotilla"):
         self._network, self._config, self._cores = network, config, str(cores)
         self._is_flotilla = {"flotilla": True, "livekit": False}[server]
-        self.nodes, self.urls = [], []
+        self.nodes, self.urls, self.redis = [], [], None
+        if not self._is_flotilla and len(regions) > 1:
+            command = ["taskset", "-c", self._cores, "redis-server", "--bind", "127.0.0.1", "--save", ""]
+            self.redis = network.start(command, stdout=subprocess.DEVNULL)
+            assert wait_until(lambda: socket.create_connection(("127.0.0.1", 6379)), 10), "Redis does not start"
         for index, region in enumerate(regions):
             self._start(index, region)
         for region, size in collections.Counter(regions).items():
@@ -60,13 +65,13 @@ class Servers:
         }
         if not self._is_flotilla:
             config["rtc"] |= {"stun_servers": ["127.0.0.1:9"], "use_external_ip": False}
-            return config
+            return config | ({"redis": {"address": "127.0.0.1:6379"}} if self.redis else {})
         address = f"127.0.0.1:{CLUSTER_PORT + index}"
         config["rtc"]["udp_port"] = f"{media_port}-{media_port + MEDIA_PORTS - 1}"
         config["admin"] = {"bind": f"127.0.0.1:{ADMIN_PORT + index}"}
         config["prometheus"] = {"port": METRICS_PORT + index}
         # The scenes saturate nodes on purpose.
-        config["limit"] = {"shard_load_percent": 0}
+        config["limit"] = {"shard_load_percent": 0, "commit_delay": "0s"}
         config["cluster"] = {
             "node_id": index + 1,
             "region": region,

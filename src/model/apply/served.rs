@@ -66,6 +66,14 @@ impl State {
         self.served.0.contains_key(&node)
     }
 
+    /// Returns whether a room exists, and has a participant or a viewer on any node.
+    #[must_use]
+    pub fn has_clients_in_room(&self, name: &RoomName) -> bool {
+        self.rooms
+            .get(name)
+            .is_some_and(|room| room.nodes().next().is_some())
+    }
+
     /// Counts the participants whose home is `node`. Viewers do not count.
     #[must_use]
     pub fn participants_at(&self, node: NodeId) -> u32 {

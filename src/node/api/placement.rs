@@ -77,14 +77,8 @@ impl Shared {
             },
             sessions_max: self.config.participants_max as usize,
             is_overloaded: self.overloaded.load(Ordering::Relaxed),
-            has_backlog: self
-                .sessions
-                .backlog()
-                .is_overloaded(Instant::now(), self.config.limit.commit_latency),
-            is_running: state
-                .rooms
-                .get(&room)
-                .is_some_and(|one| one.nodes().next().is_some()),
+            has_backlog: self.sessions.backlog().is_overloaded(Instant::now()),
+            is_running: state.has_clients_in_room(&room),
             has_audience: state
                 .rooms
                 .get(&room)

@@ -431,6 +431,7 @@ async fn watch_load(
 fn write_rates(config: &Config) -> WriteRates {
     let limit = &config.limit;
     WriteRates {
+        commit_delay: limit.commit_delay,
         session: WriteRate {
             changes: limit.session_changes_per_second,
             bytes: limit.session_change_bytes_per_second,

@@ -40,7 +40,7 @@ struct PendingProposal<'a> {
 
 impl Drop for PendingProposal<'_> {
     fn drop(&mut self) {
-        self.node.backlog().end(self.ticket);
+        self.node.backlog().cancel(self.ticket);
     }
 }
 
@@ -115,7 +115,7 @@ impl Commit {
             .state()
             .check_origin(&self.origin, &command)?;
         let group = self.node.group.with_origin(self.origin.clone());
-        let _pending = PendingProposal {
+        let pending = PendingProposal {
             ticket: self.node.backlog().begin(Instant::now()),
             node: &self.node,
         };
@@ -124,6 +124,9 @@ impl Commit {
         } else {
             group.propose_unless_noop(request, command).await
         };
+        if proposed.is_ok() {
+            self.node.backlog().end(Instant::now(), pending.ticket);
+        }
         if matches!(proposed, Err(ProposeError::Overloaded)) {
             let limited = &self.node.metrics.writes_limited;
             limited.with_label_values(&["node"]).inc();

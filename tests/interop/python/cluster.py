@@ -119,7 +119,7 @@ class Node:
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
             **settings,
             # Tests must not depend on the machine's load.
-            "limit": {"shard_load_percent": 0, **settings.get("limit", {})},
+            "limit": {"shard_load_percent": 0, "commit_delay": "0s", **settings.get("limit", {})},
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
         }
         if self.shards > 1:
@@ -238,7 +238,7 @@ class Cluster:
             node.start()
         for node in self.nodes:
             self.wait(node.healthy, 20, f"node {node.number} is healthy")
-        self.wait(lambda: self.voters() == len(self.nodes), 20, "every node is a voter")
+        self.wait(lambda: self.voters() == min(3, len(self.nodes)), 20, "the voters are complete")
 
     def voters(self):
         """Returns the number of voters in all regions."""

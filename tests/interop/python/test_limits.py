@@ -221,3 +221,45 @@ def test_stopped_client_misses_reliable_data_beyond_the_buffer_limit(room):
     settings = {"rtc": {"udp_port": 0, "node_ip": "127.0.0.1", "data_channel_max_buffered_amount": 55_000}}
     with Cluster.running(nodes=1, settings=settings) as cluster:
         asyncio.run(scenario(cluster))
+
+
+def test_node_refuses_new_calls_with_retry_after_while_its_commits_are_late():
+    async def scenario(cluster):
+        async with aiohttp.ClientSession() as http:
+
+            async def join(room, identity="anna"):
+                return await http.ws_connect(f"{cluster.url(1)}/rtc?protocol=16&access_token={token(room, identity)}")
+
+            with cluster.node(2).frozen(), cluster.node(3).frozen():
+                joins = []
+                while not any(one.done() for one in joins):
+                    joins.append(asyncio.create_task(join(f"call-{len(joins)}")))
+                    await asyncio.sleep(0.03)
+                first = next(one for one in joins if one.done())
+            # A timeout would have ended the oldest join first.
+            assert joins.index(first) > 0
+            assert (first.exception().status, first.exception().headers["Retry-After"]) == (503, "5")
+            await asyncio.gather(*joins, return_exceptions=True)
+            await until(cluster.node(1).healthy, 20, "the node has its quorum again")
+            await response(await join("later"), "join")
+
+    with Cluster.running(colocate=False, settings={"limit": {"commit_delay": "40ms"}}) as cluster:
+        asyncio.run(scenario(cluster))
+
+
+def test_every_node_knows_a_room_and_its_participant_at_once_although_it_serves_neither():
+    async def scenario(cluster):
+        async with aiohttp.ClientSession() as http, server_api(cluster.url(1)) as server:
+            for number in range(1, 5):
+                room, url = cluster.room_on(number % 4 + 1, "fresh"), cluster.url(number)
+                await server.room.create_room(api.CreateRoomRequest(name=room))
+                socket = await http.ws_connect(f"{url}/rtc?protocol=16&access_token={token(room, 'bare')}")
+                await response(socket, "join")
+                async with together(Client(cluster.url(1), room, "anna")) as (anna,), server_api(url) as other:
+                    packets = []
+                    anna.room.on("data_received", packets.append)
+                    await other.room.send_data(api.SendDataRequest(room=room, data=b"hello", destination_identities=["anna"]))
+                    await until(lambda: packets, 10, "the message arrives")
+
+    with Cluster.running(nodes=4, settings={"room": {"auto_create": False}}) as cluster:
+        asyncio.run(scenario(cluster))
