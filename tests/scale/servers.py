@@ -51,7 +51,7 @@ class Servers:
         for index, region in enumerate(regions):
             self._start(index, region)
         for region, size in collections.Counter(regions).items():
-            if size >= 3:
+            if size >= 3 and self._is_flotilla:
                 self._wait_for_voters(regions.index(region))
 
     def _node_config(self, index, region):

@@ -109,6 +109,9 @@ pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
     for key in &config.ignored {
         print(&format!("no effect: {}: {}\n", key.path, key.because));
     }
+    if let Some(warning) = config.shards_warning() {
+        print(&format!("note: {warning}\n"));
+    }
     if bootstrap == BootstrapMode::IfNew {
         print(
             "note: without cluster.seeds, `flotilla --config` runs a single node; `flotilla start` first needs `cluster init` or `cluster join`\n",

@@ -238,7 +238,9 @@ class Cluster:
             node.start()
         for node in self.nodes:
             self.wait(node.healthy, 20, f"node {node.number} is healthy")
-        self.wait(lambda: self.voters() == min(3, len(self.nodes)), 20, "the voters are complete")
+        regions = [node.region for node in self.nodes]
+        voters = sum(min(3, regions.count(region)) for region in set(regions))
+        self.wait(lambda: self.voters() == voters, 20, "the voters are complete")
 
     def voters(self):
         """Returns the number of voters in all regions."""

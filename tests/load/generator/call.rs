@@ -28,6 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 impl Load {
     /// Runs the call with this `number` to its end.
     pub(crate) async fn call(self: Arc<Self>, calls: Calls, number: u64) {
+        self.events().calls_begun += 1;
         let enter = |seat| {
             self.enter(
                 self.options(2 * number + u64::from(seat), &number.to_string(), true),
@@ -48,8 +49,9 @@ impl Load {
             let result = with_agent.await;
             caller.leave().await.and(result)
         };
-        if let Err(error) = result.await {
-            self.events().errors.push(describe(&error));
+        match result.await {
+            Ok(()) => self.events().calls_completed += 1,
+            Err(error) => self.events().errors.push(describe(&error)),
         }
     }
 

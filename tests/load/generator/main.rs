@@ -62,7 +62,7 @@ struct Arguments {
     /// Duration of each call in seconds, for the profile calls. The default is 2.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     call_seconds: Option<u32>,
-    /// Duration of the measurement, which begins when all have joined.
+    /// Duration of the measurement, which begins when all have joined, or the first calls have ended.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
     /// Path of the reports, without the endings .json and .html.

@@ -50,6 +50,8 @@ pub(crate) struct Load {
 #[derive(Default)]
 pub(crate) struct Events {
     pub(crate) connected: u64,
+    pub(crate) calls_begun: u32,
+    pub(crate) calls_completed: u32,
     /// Participants that have received a packet of each of their tracks.
     pub(crate) complete: u64,
     pub(crate) errors: Vec<String>,
@@ -131,7 +133,7 @@ impl Load {
             } else if error.starts_with("503") {
                 "wait until the server accepts participants"
             } else if error.contains("subscriber connection") {
-                "check that the server's UDP port is open"
+                "check that all UDP ports of the server are open; `flotilla ports` lists them"
             } else {
                 "check --url"
             };

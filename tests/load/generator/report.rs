@@ -117,6 +117,8 @@ pub(crate) struct Report {
     pub(crate) profile: Profile,
     /// Participants that have received a packet of each of their tracks.
     complete: u64,
+    calls_begun: u32,
+    calls_completed: u32,
     /// Each error, with the number of participants that had it.
     errors: BTreeMap<String, usize>,
     received_per_second: f64,
@@ -175,6 +177,8 @@ impl Report {
             ),
             profile: profile.clone(),
             complete: events.complete,
+            calls_begun: events.calls_begun,
+            calls_completed: events.calls_completed,
             errors,
             received_per_second: received,
             received_mbps: mean(|one| one.received_mbps),
@@ -203,7 +207,10 @@ impl Report {
                     self.received_per_second, self.received_mbps
                 ),
             ),
-            ("delivered", format!("{:.2} %", self.delivered_percent)),
+            (
+                "packets delivered",
+                format!("{:.2} %", self.delivered_percent),
+            ),
             ("latency, p50 / p99", format!("{} ms", self.latency_ms)),
             ("join, p50 / p99", format!("{} ms", self.join_ms)),
             (
@@ -221,14 +228,11 @@ impl Report {
         ];
         if let Some(calls) = self.profile.calls {
             let failed: usize = self.errors.values().sum();
-            rows.insert(
-                0,
-                (
-                    "calls",
-                    format!(
-                        "{} a second, {failed} of {} failed",
-                        calls.per_second, self.profile.rooms
-                    ),
+            rows[0] = (
+                "calls",
+                format!(
+                    "{} a second: {} begun, {} completed, {failed} failed",
+                    calls.per_second, self.calls_begun, self.calls_completed
                 ),
             );
             rows.push((
