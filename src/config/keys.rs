@@ -203,8 +203,8 @@ const KEYS: &[Key] = &[
     node(
         "rtc.udp_port",
         "port, or \"first-last\"",
-        "7882-7945; 7882 with `development`",
-        "UDP ports of media. A node takes one per core, from the first on. Clients and the other nodes' relays must reach all that it takes.",
+        "7882-7945",
+        "UDP ports of media. A node takes one per core, from the first on. With `development`, the default is 7882 alone. Clients and the other nodes' relays must reach all that it takes.",
     ),
     node(
         "rtc.tcp_port",
@@ -366,7 +366,7 @@ const KEYS: &[Key] = &[
         "limit.commit_delay",
         "duration",
         "40ms",
-        "If its participants' changes take this much longer to commit than the fastest recent one, a node limits the rate of new calls. Other nodes get the rest, or they get 503. `0s`: no limit.",
+        "If its participants' changes take this much longer to commit than the fastest recent one, a node limits the rate of new calls. It passes the others on, and they get 503 if all nodes are full. `0s`: no limit.",
     ),
     node(
         "limit.shard_load_percent",

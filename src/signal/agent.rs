@@ -493,7 +493,7 @@ impl WorkerSession {
     }
 }
 
-/// Returns the reply for a worker whose `command` was rejected. The session had judged the report by a
+/// Returns the reply for a worker whose `command` was rejected. The session had checked the report against a
 /// state that was behind the log. `state` must include the cause of the rejection.
 #[must_use]
 pub fn reply_to_rejected(state: &State, command: &AgentCommand) -> Option<Box<Message>> {
