@@ -255,7 +255,7 @@ impl Running {
                 // The leader reports success late, because this node usually sees it in its own log.
                 _ = settled, if is_forwarded => CompletedBatch { items: Vec::new(), outcome: AppendOutcome::Applied },
             }
-}));
+        }));
     }
 
     fn complete(&mut self, batch: CompletedBatch) {

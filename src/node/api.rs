@@ -129,9 +129,14 @@ impl Shared {
         if claims.identity().is_empty() {
             return Ok(());
         }
+        claims.check_revocation(&*self.read_or_local().await)
+    }
+
+    /// Returns the state after a linearizable read. Without a quorum, returns this node's own state.
+    async fn read_or_local(&self) -> Arc<flotilla_model::State> {
         let read = tokio::time::timeout(ELECTION_WAIT_MAX, self.group.read()).await;
         let state = read.ok().and_then(Result::ok);
-        claims.check_revocation(&state.unwrap_or_else(|| self.group.state()))
+        state.unwrap_or_else(|| self.group.state())
     }
 }
 

@@ -15,11 +15,10 @@ use axum::response::Response;
 use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, candidates, fullness};
 use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
-use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::forward::Forwarded;
-use super::{ELECTION_WAIT_MAX, Shared, rtc, text};
+use super::{Shared, rtc, text};
 use crate::clock::wait_until;
 use crate::session::Sessions;
 
@@ -99,7 +98,7 @@ impl Shared {
             connect.parameters.reconnect.is_some() || room.is_served_by(self.node)
         });
         if !is_known && !rtc::may_create(self, connect) {
-            let _ = timeout(ELECTION_WAIT_MAX, self.group.read()).await;
+            self.read_or_local().await;
         }
     }
 

@@ -32,7 +32,7 @@ use tower_http::cors::CorsLayer;
 
 use super::body::BodyError;
 use super::forward::Forwarded;
-use super::{ELECTION_WAIT_MAX, Shared, bearer, discard, header_text, rtc, text};
+use super::{Shared, bearer, discard, header_text, rtc, text};
 use crate::executor::Durability;
 use crate::inbox::Message;
 use crate::proposal::new_request;
@@ -144,7 +144,7 @@ async fn authenticate(shared: &Shared, credential: &str) -> Result<Caller, HttpE
     }
     if is_stream_key(credential) {
         // Without a quorum, this node's own state decides.
-        let _ = timeout(ELECTION_WAIT_MAX, shared.group.read()).await;
+        shared.read_or_local().await;
     }
     let ingress = with_key(&shared.group.state(), credential).cloned();
     Caller::of_ingress(
@@ -236,7 +236,7 @@ async fn check_playback(shared: &Shared, connect: &Connect) -> Result<(), HttpEr
         return Ok(());
     }
     // This node may not have applied the stream's start yet.
-    let _ = timeout(ELECTION_WAIT_MAX, shared.group.read()).await;
+    shared.read_or_local().await;
     check()
 }
 

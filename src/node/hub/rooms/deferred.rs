@@ -1,7 +1,7 @@
 //! Defers messages from nodes that are ahead of this node in applying the Raft log.
 //!
-//! This node can determine a message's recipients only after it reaches the sending node's state
-//! revision. [`Rooms`] owns the queues.
+//! This node can determine a message's recipients only after it has applied the changes that the
+//! message depends on. [`Rooms`] owns the queues.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -170,7 +170,7 @@ impl Rooms {
         !self.deferred.is_empty()
     }
 
-    /// Defers a message until this node has applied the revision at which it was sent.
+    /// Defers a message until this node has applied the revision that the message depends on.
     pub(super) fn defer(&mut self, now: Instant, from: NodeId, waiting: Deferred) {
         self.deferred.entry(from).or_default().push(now, waiting);
         self.process_deferred(now);
