@@ -73,6 +73,8 @@ pub struct Usage {
     pub current: u64,
     /// Audio, and video at the layers that the subscriber wants.
     pub wanted: u64,
+    /// The video that the previous home sent, at its current layers.
+    pub restored: u64,
     /// Whether any video track is paused.
     pub is_any_paused: bool,
     /// A hash of the tracks and their settings.
@@ -152,7 +154,12 @@ impl Estimator {
             overloaded_at: narrow.map(|_| now),
             congestion: None,
             restored: from.map(|from| (from.allocated_bps.into(), now + RESTORED_FOR)),
-            change: None,
+            // A takeover begins with a key frame.
+            change: from.map(|from| Change {
+                at: now,
+                after: from.allocated_bps.into(),
+                has_excused: false,
+            }),
             feedback_at: now,
             starved_since: None,
             usage: Usage::default(),
@@ -478,8 +485,13 @@ impl Estimator {
     }
 
     fn is_steady(&self, now: Instant) -> bool {
-        self.congestion
-            .is_none_or(|(_, last)| now >= last + STEADY_MIN)
+        // On a narrow link, a probe or a rise would add to the queue of the takeover's key frames.
+        let is_settling =
+            self.is_narrow(now) && self.restored.is_some_and(|(_, until)| now < until);
+        !is_settling
+            && self
+                .congestion
+                .is_none_or(|(_, last)| now >= last + STEADY_MIN)
     }
 
     fn decide(&mut self, now: Instant, before: Usage) -> (Mode, u64) {
@@ -504,7 +516,11 @@ impl Estimator {
         let bps = estimate.map_or(u64::MAX, |estimate| share(estimate.0, UPGRADE_SHARE));
         let restored = self.restored.filter(|(_, until)| now < *until);
         match restored {
-            Some((total, _)) if has_new_demands => (Mode::Share, bps.max(total + total / 16)),
+            // The layers' rates here are assumed, or include a key frame. They can exceed the former total.
+            Some((total, _)) if has_new_demands => {
+                let kept = self.usage.audio + self.usage.restored;
+                (Mode::Share, bps.max(total + total / 16).max(kept))
+            }
             // The link has carried the former total, whatever the estimate says.
             _ if has_new_demands && self.is_limited(now) => (Mode::Share, bps.max(before.current)),
             // Each switch costs a key frame, so wait for the end of a series of probes.

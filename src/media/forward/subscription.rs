@@ -124,6 +124,8 @@ pub struct Cold {
     audio: repair::AudioRepair,
     /// Whether the client showed the track before a takeover.
     pub has_resumed: bool,
+    /// Whether the first allocated layer was that of the previous home.
+    pub has_restored_layer: bool,
     /// Whether another track began this RTP stream.
     follows_other_track: bool,
     /// Whether a key frame was requested for the time at which the client connects.
@@ -212,6 +214,7 @@ impl Subscription {
                 copies: 0,
                 audio: Default::default(),
                 has_resumed: false,
+                has_restored_layer: false,
                 follows_other_track: false,
                 has_prefetched: false,
                 repeats: 0,

@@ -120,7 +120,11 @@ impl Router {
                     let hash = BuildHasherDefault::<DefaultHasher>::new();
                     usage.demands ^=
                         hash.hash_one((key, subscription.settings, is_measured, track.is_muted));
-                    demands.extend(demand(key, track, subscription));
+                    let demand = demand(key, track, subscription);
+                    if subscription.cold.has_restored_layer {
+                        usage.restored += demand.as_ref().map_or(0, Demand::bps);
+                    }
+                    demands.extend(demand);
                 }
             }
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::TrackSid;
 
 use super::Subscription;
+use crate::bwe::allocator::VideoLayer;
 use crate::peer::snapshot::path::{PICTURE_SKIP, TL0_SKIP};
 use crate::peer::snapshot::{SRTP_INDEX_SKIP, SentStream};
 
@@ -63,6 +64,7 @@ impl Subscription {
             tl0: self.last_tl0,
             frame: self.last_frame,
             settings: self.settings,
+            layer: self.allocated.map(|layer| (layer.spatial, layer.temporal)),
             idle_restores: self.cold.skips.count_at(self.last_sent as u16),
             repair_idle_restores: self.cold.repair_skips.count_at(self.cold.repair_sequence),
         })
@@ -73,6 +75,10 @@ impl Subscription {
     pub fn restore(&mut self, now: Instant, from: &SentStream) {
         if self.ssrc() != Some(from.ssrc) || self.packets > 0 {
             return;
+        }
+        if let Some((spatial, temporal)) = from.layer {
+            self.allocated = Some(VideoLayer { spatial, temporal });
+            self.cold.has_restored_layer = true;
         }
         // Keep only the 16-bit sequence number. The SRTP context tracks the rollover counter.
         self.last_sent = (1 << 16) + (from.index + SRTP_INDEX_SKIP) % (1 << 16);

@@ -106,6 +106,9 @@ pub struct SentStream {
     /// Number of restores since the last packet of the retransmission stream.
     #[cbor(n(12), default)]
     pub repair_idle_restores: u8,
+    /// The allocated simulcast and temporal layer, or `None` while the track is paused.
+    #[n(13)]
+    pub layer: Option<(u8, u8)>,
 }
 
 impl SentStream {
@@ -121,6 +124,7 @@ impl SentStream {
         const PACKETS_MAX: u64 = SRTP_INDEX_SKIP / 8;
         self.ssrc == before.ssrc
             && self.settings == before.settings
+            && self.layer == before.layer
             && self.needs_new_ssrcs() == before.needs_new_ssrcs()
             && self.age_ms.is_some() == before.age_ms.is_some()
             && self.index.wrapping_sub(before.index) < PACKETS_MAX

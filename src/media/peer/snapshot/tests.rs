@@ -53,6 +53,7 @@ fn snapshot() -> ConnectionSnapshot {
         frame: 9,
         idle_restores: 1,
         repair_idle_restores: 2,
+        layer: None,
         track: "TR_1".into(),
         ssrc: 7,
         repair_ssrc: 8,

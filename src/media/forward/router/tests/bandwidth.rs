@@ -365,14 +365,19 @@ fn requested_frame_rate_drops_temporal_layers_despite_uplink_loss() {
 
 #[test]
 fn viewer_behind_a_relay_keeps_its_layer_through_a_takeover() {
-    for (kbit, layer) in [(700, "M"), (3_000, "H")] {
+    // A checkpoint's rates can be a fifth too low, and a key frame raises those on the new home.
+    for (kbit, layer, percent) in [(700, "M", 100), (700, "M", 50), (3_000, "H", 100)] {
         let link = Link::of(kbit);
         let mut call = Call::with(link, 1, 3, Settings::default());
         call.run(link, 6).shows(4..6, layer);
         let now = call.world.now;
         let previous = &mut call.world.nodes[1].router;
         let streams = previous.sent(now, VIEWER);
-        let bandwidth = previous.bandwidth(now, VIEWER);
+        let mut bandwidth = previous.bandwidth(now, VIEWER);
+        if let Some(snapshot) = &mut bandwidth {
+            snapshot.allocated_bps = snapshot.allocated_bps / 100 * percent;
+            snapshot.estimate_bps = snapshot.estimate_bps / 100 * percent;
+        }
         previous.remove_peer(now, VIEWER);
         call.world.nodes[2].router.restore(now, VIEWER, streams);
         call.world.nodes[2]
