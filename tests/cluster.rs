@@ -396,7 +396,7 @@ impl Cluster {
         Ok(id)
     }
 
-    /// Waits until each region has all its Raft voters, and has learned the nodes and the URL of
+    /// Waits until each region has all its Raft voters, and has learned the nodes, URL and backup of
     /// every other region.
     fn wait_until_formed(&self) -> Result<()> {
         let mut regions: BTreeMap<_, Vec<u64>> = BTreeMap::new();
@@ -415,7 +415,8 @@ impl Cluster {
                         Ok(seen["nodes"] == json!(theirs)
                             && seen["url"] != ""
                             && seen["status"] == "serving"
-                            && seen["leader"].is_u64())
+                            && seen["leader"].is_u64()
+                            && seen["backup_state"] == "complete")
                     })?;
                 }
             }
@@ -442,7 +443,11 @@ impl Cluster {
     /// # Errors
     /// Fails with the output of `flotilla admin routes` otherwise.
     pub fn check_crossings(&self, room: &str) -> Result<()> {
-        let listed = self.admin(&["routes", room])?;
+        let listed = self
+            .nodes
+            .iter()
+            .find_map(|node| self.admin_of(node.id, &["routes", room]).ok())
+            .context("no region has the room")?;
         let routes = listed["routes"].as_array().into_iter().flatten();
         let crossing = routes.filter(|route| route["from_region"] != route["to_region"]);
         let entries: Vec<_> = crossing

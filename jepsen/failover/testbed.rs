@@ -292,14 +292,18 @@ impl Testbed {
 
     /// Returns each participant's identity and home, as reported by a healthy node.
     pub(crate) fn served(&self) -> Result<Vec<(String, u64)>> {
-        let node = (1..=NODES)
-            .find(|id| self.balancer.is_up(*id))
-            .context("no node is healthy")?;
+        let mut nodes = (1..=self.cluster.nodes.len() as u64)
+            .filter(|id| self.balancer.is_up(*id))
+            .peekable();
+        nodes.peek().context("no node is healthy")?;
+        // The room does not exist before the first join, and not in every region.
         let listed = tokio::task::block_in_place(|| {
-            self.cluster
-                .admin_of(node, &["participants", ROOM, "--consistency", "stale"])
+            nodes.find_map(|node| {
+                self.cluster
+                    .admin_of(node, &["participants", ROOM, "--consistency", "stale"])
+                    .ok()
+            })
         });
-        // Treat an error as an empty list, because the room does not exist before the first join.
         let listed = listed.unwrap_or_default();
         Ok(listed["participants"]
             .as_array()

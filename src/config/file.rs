@@ -85,6 +85,7 @@ pub(crate) struct Cluster {
     pub(crate) relay_ip: Option<IpAddr>,
     pub(crate) relay_port: Option<u16>,
     pub(crate) region_url: Option<String>,
+    pub(crate) backup_regions: Vec<String>,
     pub(crate) region_networks: Vec<ipnet::IpNet>,
     pub(crate) region_failure_detection: Option<Period>,
     pub(crate) client_url: Option<String>,

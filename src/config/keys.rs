@@ -572,6 +572,12 @@ const KEYS: &[Key] = &[
         "[]",
         "Client networks for which this region is the nearest. Use the same value on all its nodes.",
     )),
+    list(node(
+        "cluster.backup_regions",
+        "list of names",
+        "[]",
+        "Regions that may keep the copy of this region's rooms, best first. Empty means the nearest. Use the same value on all its nodes.",
+    )),
     node(
         "cluster.region_failure_detection",
         "duration",

@@ -376,6 +376,12 @@ impl Config {
         access::check_demo(&file.demo)?;
         let prometheus_auth =
             access::metrics_credentials(file.prometheus.username, file.prometheus.password)?;
+        let region = file
+            .cluster
+            .region
+            .clone()
+            .or(file.region.clone())
+            .unwrap_or_else(|| "default".into());
         Ok(Self {
             node_id: range(
                 "cluster.node_id",
@@ -388,12 +394,9 @@ impl Config {
                 file.cluster.region_url,
                 file.cluster.region_networks,
                 file.cluster.region_failure_detection.map(|period| period.0),
-            )?,
-            region: file
-                .cluster
-                .region
-                .or(file.region)
-                .unwrap_or_else(|| "default".into()),
+            )?
+            .with_backups(&region, file.cluster.backup_regions)?,
+            region,
             data_dir: file
                 .cluster
                 .data_dir

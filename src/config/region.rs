@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use flotilla_model::id::Region;
 use ipnet::IpNet;
 
 use super::ConfigError;
@@ -21,6 +22,8 @@ pub struct RegionConfig {
     /// Time without a message from another region after which this region reports it as
     /// unreachable.
     pub failure_detection: Duration,
+    /// The other regions that may be this one's backup region, best first. Empty means the nearest.
+    pub backups: Vec<Region>,
 }
 
 impl RegionConfig {
@@ -53,6 +56,27 @@ impl RegionConfig {
             url,
             networks,
             failure_detection,
+            backups: Vec::new(),
         })
+    }
+
+    /// Sets `cluster.backup_regions`. The list may contain `own`, so that several regions can share it.
+    pub(crate) fn with_backups(
+        mut self,
+        own: &str,
+        names: Vec<String>,
+    ) -> Result<Self, ConfigError> {
+        if !names.is_empty() && names.iter().all(|name| name == own) {
+            let why = format!(
+                "names only this node's own region `{own}`: name another region, or leave it empty for the nearest"
+            );
+            return Err(ConfigError::value("cluster.backup_regions", why));
+        }
+        self.backups = names
+            .into_iter()
+            .filter(|name| name != own)
+            .map(Region)
+            .collect();
+        Ok(self)
     }
 }

@@ -8,20 +8,9 @@ pub mod reports;
 pub mod webhooks;
 
 use flotilla_model::encoding::digest;
-use flotilla_model::id::{Identity, RoomName, UnixMillis};
+pub use flotilla_model::holders::IdentityHash;
+use flotilla_model::id::{RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
-
-/// The first 64 bits of the SHA-256 of a room's name and an identity.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct IdentityHash(pub u64);
-
-impl IdentityHash {
-    /// Hashes an identity in a room.
-    #[must_use]
-    pub fn of(room: &RoomName, identity: &Identity) -> Self {
-        Self(digest(&(room, identity)))
-    }
-}
 
 /// A viewer's join or resume on a node. Of two arrivals with one identity, the greater stays.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -29,12 +29,14 @@
 pub mod audience;
 pub mod autopilot;
 pub mod backlog;
+pub mod backup_region;
 pub mod bootstrap;
 pub mod detours;
 pub mod drain;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 
+pub mod holders;
 pub mod liveness;
 pub mod load;
 pub mod mirror;

@@ -12,7 +12,7 @@ use flotilla_model::State;
 use flotilla_model::encoding::encoded_len;
 use flotilla_model::export::{Batch, Key, Record};
 use flotilla_model::id::{NodeId, Region, Revision, UnixMillis};
-use flotilla_model::map::{Map, changes};
+use flotilla_model::map::{Map, changes, nested_changes};
 use flotilla_model::region::{Bootstrap, Import};
 use thiserror::Error;
 
@@ -160,8 +160,15 @@ impl Mirror {
                 self.pending.insert(Key::Worker(id.clone()));
             }
         }
+        let indexed = state
+            .regions
+            .index
+            .get(&self.region)
+            .into_iter()
+            .flat_map(Map::keys);
+        self.pending.extend(indexed.copied().map(Key::Index));
         for (name, room) in &state.rooms {
-            if !room.audience_nodes().is_empty() {
+            if !room.audience_nodes().is_empty() || state.regions.has_part_of(&self.region, name) {
                 self.pending.insert(Key::Room(name.clone()));
             }
             let theirs = room
@@ -255,6 +262,16 @@ impl Mirror {
                     .map(|(id, ..)| Key::Dispatch(name.clone(), id.clone())),
             );
         }
+        // An eviction removes index records and sources.
+        keys.extend(
+            nested_changes(&before.regions.index, &state.regions.index, &self.region)
+                .into_iter()
+                .map(Key::Index),
+        );
+        keys.extend(
+            changes(&before.regions.sources, &state.regions.sources)
+                .map(|(name, ..)| Key::Room(name.clone())),
+        );
         keys.retain(|key| {
             self.records.get(key).is_some_and(|record| {
                 !matches!(key, Key::Participant(..)) || may_have_lost(state, &self.region, record)
@@ -324,6 +341,7 @@ fn may_have_lost(state: &State, region: &Region, record: &Record) -> bool {
         | Record::Report(_)
         | Record::Tombstone(..)
         | Record::Revocation(..)
+        | Record::Index(..)
         | Record::Entry(_) => false,
     }
 }

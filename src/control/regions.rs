@@ -11,6 +11,8 @@ use flotilla_model::State;
 use flotilla_model::id::Region;
 use flotilla_model::region::{RegionCommand, RegionStatus, Regions, Report};
 
+use crate::backup_region::BackupChooser;
+
 /// Time for an unreachable region's participants to resume in another region before they are
 /// removed from their rooms.
 pub const EVICTION_GRACE: Duration = Duration::from_secs(60);
@@ -43,6 +45,9 @@ pub struct RegionDetector {
     round_trips_at: Instant,
     /// When this region regained contact after it was declared lost.
     back_since: Option<Instant>,
+    backup: BackupChooser,
+    /// The regions that this leader has evicted since their last batch, with their status at that time.
+    evicted: BTreeMap<Region, RegionStatus>,
 }
 
 impl RegionDetector {
@@ -57,7 +62,16 @@ impl RegionDetector {
             last_tick: now,
             round_trips_at: now,
             back_since: None,
+            backup: BackupChooser::default(),
+            evicted: BTreeMap::new(),
         }
+    }
+
+    /// Restricts the choice of a backup region to `cluster.backup_regions`, unless that list is empty.
+    #[must_use]
+    pub fn with_backups(mut self, configured: Vec<Region>) -> Self {
+        self.backup = BackupChooser::new(configured);
+        self
     }
 
     /// Returns the commands to propose. Call it several times per second.
@@ -77,8 +91,9 @@ impl RegionDetector {
             round_trips_ms: self.round_trips(now, before, seen),
             ..self.profile.clone()
         };
+        self.backup.update(now, regions, own, &mut report);
         let mut commands = Vec::new();
-        for (name, _) in regions.others() {
+        for (name, record) in regions.others() {
             let monitored_since = *self.monitored_since.entry(name.clone()).or_insert(now);
             let last_batch_at = seen
                 .last_batch_at
@@ -90,7 +105,11 @@ impl RegionDetector {
             if silence >= self.detection || last_batch_at.is_none() && regions.is_silent(name) {
                 report.silent.insert(name.clone());
             }
-            if silence >= self.detection + EVICTION_GRACE && state.has_clients_in(name) {
+            if silence < self.detection + EVICTION_GRACE {
+                self.evicted.remove(name);
+            } else if self.evicted.insert(name.clone(), record.status) != Some(record.status)
+                || state.has_clients_in(name)
+            {
                 commands.push(RegionCommand::Evict(name.clone()));
             }
         }

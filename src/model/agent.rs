@@ -395,12 +395,9 @@ impl State {
 
     /// Parses a [`Job::id`], and returns the job with the attempt that the id names.
     fn job_and_attempt(&self, id: &JobId) -> Option<(JobView<'_>, u32)> {
-        let (number, attempt) = id.0.strip_prefix("AJ_")?.split_once('-')?;
-        let (key, _) = self
-            .agents
-            .jobs
-            .get(&u64::from_str_radix(number, 16).ok()?)?;
-        self.job_at(key).zip(attempt.parse().ok())
+        let (number, attempt) = id.parts()?;
+        let (key, _) = self.agents.jobs.get(&number)?;
+        Some((self.job_at(key)?, attempt))
     }
 
     /// Returns the job with this key.
@@ -482,4 +479,14 @@ pub enum AgentCommand {
     /// Deletes an agent dispatch and terminates its jobs.
     #[n(5)]
     DeleteDispatch(#[n(0)] RoomName, #[n(1)] DispatchId),
+}
+impl JobId {
+    /// Returns the number and the attempt in a [`Job::id`]. The id of a simulated job has neither.
+    #[must_use]
+    pub fn parts(&self) -> Option<(u64, u32)> {
+        let (number, attempt) = self.0.strip_prefix("AJ_")?.split_once('-')?;
+        u64::from_str_radix(number, 16)
+            .ok()
+            .zip(attempt.parse().ok())
+    }
 }

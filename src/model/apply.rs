@@ -13,6 +13,7 @@ mod edit;
 mod expire;
 mod fallback;
 mod forward;
+mod hold;
 mod import;
 mod ingress;
 mod job;
@@ -42,6 +43,7 @@ use crate::command::{Command, LoggedCommand, Origin, Outcome, Rejection, Reply};
 use crate::deadline::{Deadlines, Due};
 use crate::encoding::{VERSION_MIN, adapter};
 use crate::event::Event;
+use crate::holders::RevocationKey;
 use crate::id::{Identity, NodeId, ParticipantSid, Revision, RoomName, UnixMillis, Version};
 use crate::map::Map;
 use crate::participant::Participant;
@@ -66,7 +68,7 @@ pub struct State {
     pub rooms: Map<RoomName, Arc<Room>>,
     /// Token revocations by room and identity. They outlive the room.
     #[cbor(n(3), with = "adapter")]
-    pub revocations: Map<(RoomName, Identity), Revocation>,
+    pub revocations: Map<RevocationKey, Revocation>,
     /// Recently applied requests, for deduplication.
     #[n(4)]
     pub requests: Requests,
@@ -117,6 +119,8 @@ struct Context<'a> {
     schedules_all: bool,
     /// Agent job status changes to report through webhooks.
     jobs: Vec<(RoomName, JobNotice)>,
+    /// Rooms whose hold has reached its deadline.
+    expired_holds: Vec<RoomName>,
 }
 
 impl<'a> Context<'a> {
@@ -129,6 +133,7 @@ impl<'a> Context<'a> {
             to_schedule: BTreeSet::new(),
             schedules_all: false,
             jobs: Vec::new(),
+            expired_holds: Vec::new(),
         }
     }
 }
@@ -149,6 +154,8 @@ impl State {
         }
         let mut events = Vec::new();
         let mut context = Context::new(entry.at, &mut events);
+        let has_regions = self.regions.own.is_some() || matches!(entry.command, Command::Region(_));
+        let before = has_regions.then(|| self.clone());
         let origin = entry.origin.as_ref();
         let result = origin
             .map_or(Ok(()), |origin| self.check_origin(origin, &entry.command))
@@ -164,7 +171,11 @@ impl State {
             // Synchronize again to remove its copies there.
             self.sync_forwards(&mut context);
             self.queue_webhooks(&context, &entry.command);
-            self.record_for_export(entry.at, &entry.command, &events);
+            self.record_for_export(entry.at, &entry.command, context.events);
+            // This comes last, because a dropped copy of a room causes no webhook and no tombstone.
+            if let Some(before) = before {
+                self.update_holds(&mut context, &entry.command, &before);
+            }
         }
         let cached = CachedReply::of(&result);
         self.requests
@@ -251,7 +262,7 @@ impl State {
     ) -> bool {
         identities.into_iter().any(|identity| {
             self.revocations
-                .get(&(room.clone(), identity.clone()))
+                .get(&RevocationKey::of(room, identity))
                 .is_some_and(|revocation| issued_at < revocation.before)
         })
     }
@@ -435,7 +446,9 @@ impl State {
                 rooms,
                 participants,
             },
-            OutcomeKind::Room => Outcome::Room(Arc::clone(self.room(room_of(command)?)?)),
+            OutcomeKind::Room => Outcome::Room(Arc::clone(
+                self.room(command.room().ok_or(Rejection::RoomNotFound)?)?,
+            )),
             OutcomeKind::Joined => {
                 let (Command::Join(join) | Command::Rejoin(join)) = command else {
                     return Err(Rejection::StaleSession);
@@ -485,11 +498,15 @@ impl State {
                 self.index_dispatch((name, id), None, Some(dispatch));
             }
         }
-        for ((room, identity), revocation) in &self.revocations {
-            let due = Due::Revocation(room.clone(), identity.clone());
+        for hold in self.regions.holds.values() {
+            self.deadlines
+                .change(Due::Hold(hold.name.clone()), None, hold.release_at);
+        }
+        for (key, revocation) in &self.revocations {
+            let due = Due::Revocation(*key);
             self.deadlines.change(due, None, Some(revocation.until));
         }
-        for (subject, tombstone) in &self.regions.tombstones {
+        for ((_, subject), tombstone) in &self.regions.tombstones {
             let due = Due::Tombstone(subject.clone());
             self.deadlines.change(due, None, Some(tombstone.until));
         }
@@ -534,15 +551,6 @@ const fn done(version: Version) -> Reply {
     Reply {
         version,
         outcome: Outcome::Done,
-    }
-}
-
-/// Returns the room that a command refers to.
-fn room_of(command: &Command) -> Result<&RoomName, Rejection> {
-    match command {
-        Command::CreateRoom(create) | Command::PutRoom { create, .. } => Ok(&create.name),
-        Command::SetRoomMetadata { room, .. } | Command::DeleteRoom { room } => Ok(room),
-        _ => Err(Rejection::RoomNotFound),
     }
 }
 

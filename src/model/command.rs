@@ -604,6 +604,23 @@ impl Command {
         }
     }
 
+    /// Returns the room that a command of the server API names.
+    #[must_use]
+    pub fn room(&self) -> Option<&RoomName> {
+        match self {
+            Self::CreateRoom(create) | Self::PutRoom { create, .. } => Some(&create.name),
+            Self::SetRoomMetadata { room, .. }
+            | Self::DeleteRoom { room }
+            | Self::RemoveViewer { room, .. } => Some(room),
+            Self::Agent(command) => match &**command {
+                AgentCommand::CreateDispatch { room, .. }
+                | AgentCommand::DeleteDispatch(room, _) => Some(room),
+                _ => None,
+            },
+            _ => self.participant().map(|(room, _)| room),
+        }
+    }
+
     /// Builds a [`Self::NodeLost`]. The command takes effect even if the
     /// node has since recovered, as long as its boot id is still `boot`.
     #[must_use]

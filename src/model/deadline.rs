@@ -5,6 +5,7 @@
 //! earliest deadline.
 
 use crate::catalog::EntryKey;
+use crate::holders::RevocationKey;
 use crate::id::{DispatchId, Identity, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::region::Subject;
@@ -17,13 +18,15 @@ pub enum Due {
     /// An empty room's timeout.
     Room(RoomName),
     /// Expiry of a token revocation.
-    Revocation(RoomName, Identity),
+    Revocation(RevocationKey),
     /// Expiry of the tombstone of an ended room or session.
     Tombstone(Subject),
     /// The earliest deadline among the jobs of an agent dispatch.
     Dispatch(RoomName, DispatchId),
     /// Expiry of a tombstone in the catalog.
     Entry(EntryKey),
+    /// The end of this region's hold on a room.
+    Hold(RoomName),
 }
 
 /// Deadlines in order of time.

@@ -1,9 +1,9 @@
 //! The keyed records that a region exports to other regions.
 //!
-//! A region exports its own nodes, status report and participants, but never another region's
-//! participants. It also exports the values that any region may write: region membership,
-//! tombstones, token revocations, the catalog and room settings. The cross-region replication stream carries the
-//! differences between successive states.
+//! All regions get its nodes, report, workers and index records, and the values that any region may write:
+//! region membership, token revocations and the catalog. Only a room's replicas ([`crate::holders`]) get its
+//! settings, participants, dispatches and tombstones. No region exports another region's participants.
+//! The cross-region replication stream carries the differences between successive states.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,14 +11,15 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 
 use crate::State;
-use crate::agent::{Dispatch, Worker};
+use crate::agent::{Dispatch, Load, Worker};
 use crate::catalog::{Entry, EntryKey};
 use crate::cluster::Node;
 use crate::encoding::adapter;
+use crate::holders::{RevocationKey, RoomHash};
 use crate::id::{
     DispatchId, Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis, WorkerId,
 };
-use crate::map::{Map, changes};
+use crate::map::{Map, changes, nested_changes};
 use crate::participant::{FORWARDED_HOME, Participant};
 use crate::permission::Revocation;
 use crate::region::{Bootstrap, RegionRecord, Report, Stamps, Subject, Tombstone};
@@ -43,7 +44,10 @@ pub enum Key {
     Tombstone(#[n(0)] Subject),
     /// Key of the token revocation for one identity in one room.
     #[n(4)]
-    Revocation(#[n(0)] RoomName, #[n(1)] Identity),
+    Revocation(#[n(0)] RevocationKey),
+    /// Key of the index record of a room that the exporting region holds.
+    #[n(11)]
+    Index(#[n(0)] RoomHash),
     /// Key of a room's settings, without its participants.
     #[n(5)]
     Room(#[n(0)] RoomName),
@@ -81,7 +85,10 @@ pub enum Record {
     Tombstone(#[n(0)] Subject, #[n(1)] Tombstone),
     /// The token revocation for one identity in one room.
     #[n(4)]
-    Revocation(#[n(0)] RoomName, #[n(1)] Identity, #[n(2)] Revocation),
+    Revocation(#[n(0)] RevocationKey, #[n(1)] Revocation),
+    /// A room that the exporting region holds, and since when.
+    #[n(11)]
+    Index(#[n(0)] RoomHash, #[n(1)] UnixMillis),
     /// A room without its participants.
     #[n(5)]
     Room(#[n(0)] Box<RoomHeader>),
@@ -118,7 +125,8 @@ impl Record {
             Self::Entry(entry) => Key::Entry(entry.value.key()),
             Self::Node(node) => Key::Node(node.id),
             Self::Tombstone(subject, _) => Key::Tombstone(subject.clone()),
-            Self::Revocation(room, identity, _) => Key::Revocation(room.clone(), identity.clone()),
+            Self::Revocation(key, _) => Key::Revocation(*key),
+            Self::Index(room, _) => Key::Index(*room),
             Self::Room(header) => Key::Room(header.name.clone()),
             Self::Worker(id, _) => Key::Worker(id.clone()),
             Self::Dispatch(room, id, _) => Key::Dispatch(room.clone(), id.clone()),
@@ -160,6 +168,9 @@ pub struct RoomHeader {
     /// The room's audience nodes in the exporting region. Never an empty set.
     #[cbor(n(8), tag(13))]
     pub audience_nodes: Option<BTreeSet<NodeId>>,
+    /// The rooms from which the exporting region forwards participants into this one. Never an empty set.
+    #[cbor(n(9), tag(17))]
+    pub forwarded_from: Option<BTreeSet<RoomName>>,
 }
 
 /// One message of the replication stream between regions: the changes to an export between two
@@ -175,8 +186,8 @@ pub struct Batch {
     /// Revision of the exporting region after these changes.
     #[n(2)]
     pub revision: Revision,
-    /// Revision of the last change that originated in the exporting region
-    /// ([`crate::region::Regions::changed`]).
+    /// Revision of the last change that the importing region needs at once
+    /// ([`crate::region::Regions::changed_for`]).
     #[n(3)]
     pub changed: Revision,
     /// New and changed records.
@@ -187,66 +198,143 @@ pub struct Batch {
     pub withdrawn: Vec<Key>,
 }
 
+/// Records to send, and keys to withdraw.
+#[derive(Default)]
+struct Changes {
+    records: Vec<Record>,
+    withdrawn: Vec<Key>,
+}
+
 impl State {
-    /// Returns the export's changes since `before`, or `None` in a single-region cluster. Pass
-    /// `State::default()` for a full export. The cost is proportional to the size of the change.
+    /// Returns the changes since `before` of the export to the region `to`, or `None` in a single-region cluster.
+    /// Pass `State::default()` for the whole export. The cost is proportional to the size of the change.
     #[must_use]
-    pub fn export_since(&self, before: &Self) -> Option<Batch> {
+    pub fn export_since(&self, before: &Self, to: &Region) -> Option<Batch> {
         let (own, bootstrap) = self.regions.own.as_ref()?;
-        let mut batch = Batch {
+        let mut all = Changes::default();
+        self.export_shared(before, own, &mut all);
+        self.export_rooms(before, to, &mut all);
+        Some(Batch {
             bootstrap: bootstrap.clone(),
             after: before.revision,
             revision: self.revision,
-            changed: self.regions.changed,
-            records: Vec::new(),
-            withdrawn: Vec::new(),
-        };
+            changed: self.regions.changed_for(to),
+            records: all.records,
+            withdrawn: all.withdrawn,
+        })
+    }
+
+    /// Adds the changes that every region gets.
+    fn export_shared(&self, before: &Self, own: &Region, all: &mut Changes) {
         let old = &before.regions;
         let new = &self.regions;
-        batch.add_changes(&old.records, &new.records, |region, record| {
+        all.add_changes(&old.records, &new.records, |region, record| {
             Some(Record::Region(region.clone(), record.clone()))
         });
-        batch.add_changes(&old.reports, &new.reports, |region, report| {
+        all.add_changes(&old.reports, &new.reports, |region, report| {
             (region == own).then(|| Record::Report(Arc::clone(report)))
         });
-        batch.add_changes(&before.nodes, &self.nodes, |_, node| {
+        all.add_changes(&before.nodes, &self.nodes, |_, node| {
             Some(Record::Node(Arc::clone(node)))
         });
-        batch.add_changes(&old.tombstones, &new.tombstones, |subject, tombstone| {
-            Some(Record::Tombstone(subject.clone(), *tombstone))
+        all.add_changes(&before.revocations, &self.revocations, |key, revocation| {
+            Some(Record::Revocation(*key, *revocation))
         });
-        batch.add_changes(
-            &before.revocations,
-            &self.revocations,
-            |(room, identity), revocation| {
-                Some(Record::Revocation(
-                    room.clone(),
-                    identity.clone(),
-                    *revocation,
-                ))
-            },
-        );
-        batch.add_changes(&before.catalog(), &self.catalog(), |_, entry| {
+        all.add_changes(&before.catalog(), &self.catalog(), |_, entry| {
             Some(Record::Entry(Arc::clone(entry)))
         });
-        for (name, old, new) in changes(&before.rooms, &self.rooms) {
-            batch.add(
-                old.map(|room| before.header(room)),
-                new.map(|room| self.header(room)),
-            );
-            batch.add_contents(name, [old, new]);
-        }
-        batch.add_changes(
+        let [old, new] =
+            [old, new].map(|regions| regions.index.get(own).cloned().unwrap_or_default());
+        all.add_changes(&old, &new, |room, since| Some(Record::Index(*room, *since)));
+        all.add_changes(
             &before.agents.workers,
             &self.agents.workers,
             |id, worker| {
                 let is_own = [self, before]
                     .iter()
                     .any(|state| state.nodes.contains_key(&worker.node));
-                is_own.then(|| Record::Worker(id.clone(), Arc::clone(worker)))
+                // The rest of the load changes with every job.
+                let load = Load {
+                    is_full: worker.load.is_full,
+                    ..Load::default()
+                };
+                is_own.then(|| {
+                    Record::Worker(
+                        id.clone(),
+                        Arc::new(Worker {
+                            load,
+                            ..Worker::clone(worker)
+                        }),
+                    )
+                })
             },
         );
-        Some(batch)
+    }
+
+    /// Adds the changes of the rooms of which `to` is a replica, or was one in `before`.
+    fn export_rooms(&self, before: &Self, to: &Region, all: &mut Changes) {
+        let states = [before, self];
+        let gets = |room| states.map(|state| state.regions.replicas(room).contains(&to));
+        let tombstone =
+            |(subject, one): (&Subject, &Tombstone)| Record::Tombstone(subject.clone(), *one);
+        for room in self.rooms_to_compare(before, to) {
+            match gets(room) {
+                [false, false] => {}
+                [true, true] => all.add_room(room, [Some(before), Some(self)]),
+                [false, true] => {
+                    all.add_room(room, [None, Some(self)]);
+                    all.records
+                        .extend(self.regions.tombstones_of(room).map(tombstone));
+                }
+                [true, false] => {
+                    all.add_room(room, [Some(before), None]);
+                    all.withdrawn.extend(
+                        before
+                            .regions
+                            .tombstones_of(room)
+                            .map(|(subject, _)| Key::Tombstone(subject.clone())),
+                    );
+                }
+            }
+        }
+        all.add_changes(
+            &before.regions.tombstones,
+            &self.regions.tombstones,
+            |(room, subject), one| (gets(*room) == [true, true]).then(|| tombstone((subject, one))),
+        );
+    }
+
+    /// Returns the rooms that have changed since `before`, and those for which `to` may have become a replica
+    /// or ceased to be one.
+    fn rooms_to_compare(&self, before: &Self, to: &Region) -> BTreeSet<RoomHash> {
+        let both = [&before.regions, &self.regions];
+        let [old, new] = both;
+        let mut rooms: BTreeSet<_> = changes(&before.rooms, &self.rooms)
+            .map(|(name, ..)| RoomHash::of(name))
+            .collect();
+        rooms.extend(changes(&old.holds, &new.holds).map(|(room, ..)| *room));
+        for region in new.records.keys() {
+            match both
+                .map(|regions| region == to || regions.backups(region).any(|backup| backup == to))
+            {
+                [false, false] => {}
+                [true, true] => rooms.extend(nested_changes(&old.index, &new.index, region)),
+                _ => {
+                    for regions in both {
+                        rooms.extend(regions.holds.keys());
+                        rooms.extend(regions.tombstones.keys().map(|(room, _)| room));
+                    }
+                }
+            }
+        }
+        rooms
+    }
+
+    /// Whether this region's part of a room differs from that in `before`.
+    pub(crate) fn exports_differently(&self, before: &Self, room: RoomHash) -> bool {
+        let mut all = Changes::default();
+        all.add_room(room, [Some(before), Some(self)]);
+        !all.records.is_empty() || !all.withdrawn.is_empty()
     }
 
     /// Whether this region serves a client in a room.
@@ -279,12 +367,21 @@ impl State {
             is_occupied: self.is_occupied(room),
             audience_nodes: Some(self.own_audience_nodes(room).collect())
                 .filter(|nodes: &BTreeSet<_>| !nodes.is_empty()),
+            forwarded_from: Some(room.own_forwarded_from().cloned().collect())
+                .filter(|rooms: &BTreeSet<_>| !rooms.is_empty()),
         }))
     }
 }
 
-impl Batch {
-    fn add_contents(&mut self, name: &RoomName, rooms: [Option<&Arc<Room>>; 2]) {
+impl Changes {
+    /// Adds the differences of this region's part of a room between two states. `None` exports nothing.
+    fn add_room(&mut self, room: RoomHash, states: [Option<&State>; 2]) {
+        let rooms = states.map(|state| state?.held_room(room));
+        let Some(name) = rooms.iter().flatten().map(|room| &room.name).next() else {
+            return;
+        };
+        let [old, new] = [0, 1].map(|at| Some(states[at]?.header(rooms[at]?)));
+        self.add(old, new);
         let [old, new] = rooms.map(|room| {
             room.map(|room| Map::clone(&room.participants))
                 .unwrap_or_default()

@@ -50,6 +50,7 @@ pub mod event;
 pub mod export;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
+pub mod holders;
 pub mod id;
 pub mod ingress;
 pub mod interest;

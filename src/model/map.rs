@@ -23,6 +23,21 @@ pub fn changes<'a, K: Ord, V: PartialEq>(
     })
 }
 
+/// Returns the keys that differ between the inner maps under `outer`. Unlike [`changes`] on the outer maps, it
+/// never compares the inner ones entry by entry.
+pub fn nested_changes<O: Ord, K: Ord + Clone, V: PartialEq>(
+    old: &Map<O, Map<K, V>>,
+    new: &Map<O, Map<K, V>>,
+    outer: &O,
+) -> Vec<K> {
+    if old.ptr_eq(new) {
+        return Vec::new();
+    }
+    let empty = Map::new();
+    let [old, new] = [old, new].map(|map| map.get(outer).unwrap_or(&empty));
+    changes(old, new).map(|(key, ..)| key.clone()).collect()
+}
+
 #[cfg(test)]
 mod tests {
 

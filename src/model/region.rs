@@ -1,12 +1,13 @@
 //! Region membership, and the state imported from other regions.
 //!
 //! Each region has its own Raft log. A region exports its own records ([`crate::export`]) and
-//! imports those of all other regions. If several regions write the same record, a total order
+//! imports those that concern it ([`crate::holders`]). If several regions write the same record, a total order
 //! picks the same winner everywhere. See `docs/adr/2026-12-25-region-replication.md`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use minicbor::{Decode, Encode};
 
@@ -14,6 +15,7 @@ use crate::State;
 use crate::cluster::Node;
 use crate::encoding::adapter;
 use crate::export::{Key, Record};
+use crate::holders::{Hold, RoomHash};
 use crate::id::{Identity, NodeId, ParticipantSid, Region, Revision, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::participant::LeaveReason;
@@ -100,6 +102,18 @@ pub struct Report {
     /// Regions from which nothing was received for `cluster.region_failure_detection`.
     #[n(3)]
     pub silent: BTreeSet<Region>,
+    /// The region that keeps a copy of this region's rooms, and the remote standbys of its clients.
+    #[n(4)]
+    pub backup: Option<Region>,
+    /// Increases with each change of `backup`.
+    #[n(5)]
+    pub backup_term: u32,
+    /// The last backup region with a complete copy. It keeps its copy until that of `backup` is complete.
+    #[n(6)]
+    pub former_backup: Option<Region>,
+    /// The regions whose rooms this region has copied completely, each with its `backup_term`.
+    #[n(7)]
+    pub copies: BTreeMap<Region, u32>,
 }
 
 /// Progress of the import from another region, as revision numbers of that region.
@@ -143,6 +157,14 @@ pub enum Subject {
     /// unless the room is still in use there.
     #[n(2)]
     EmptyRoom(#[n(0)] RoomName),
+}
+
+impl Subject {
+    /// Returns the key of the subject's tombstone in [`Regions::tombstones`].
+    pub(crate) fn into_key(self) -> (RoomHash, Self) {
+        let (Self::Room(room) | Self::EmptyRoom(room) | Self::Session { room, .. }) = &self;
+        (RoomHash::of(room), self)
+    }
 }
 
 /// Records that a room or session has ended, so that an older export does not restore it.
@@ -243,13 +265,12 @@ pub struct Regions {
     /// Import progress for each other region.
     #[cbor(n(4), with = "adapter")]
     pub cursors: Map<Region, Cursor>,
-    /// Revision of the last change that originated in this region. Another region is up to date
-    /// once it has imported this revision.
+    /// Revision of the last change that all regions must import at once. See [`Self::changed_for`].
     #[n(5)]
     pub changed: Revision,
     /// Rooms and sessions that have ended.
     #[cbor(n(6), with = "adapter")]
-    pub tombstones: Map<Subject, Tombstone>,
+    pub tombstones: Map<(RoomHash, Subject), Tombstone>,
     /// Joins in progress that already count toward `max_participants`, each with its expiry time.
     #[cbor(n(7), with = "adapter")]
     pub seats: Map<(RoomName, Identity), UnixMillis>,
@@ -257,6 +278,18 @@ pub struct Regions {
     /// overwrote a room setting.
     #[cbor(n(8), with = "adapter")]
     pub conflicts: Arc<Vec<Conflict>>,
+    /// The index: the rooms that each region holds, this one included, and since when.
+    #[cbor(n(9), with = "adapter")]
+    pub index: Map<Region, Map<RoomHash, UnixMillis>>,
+    /// The rooms that this region holds.
+    #[cbor(n(10), with = "adapter")]
+    pub holds: Map<RoomHash, Arc<Hold>>,
+    /// For each local room, the other regions that export it to this one. Never an empty set.
+    #[cbor(n(11), with = "adapter")]
+    pub sources: Map<RoomName, BTreeSet<Region>>,
+    /// For each other region, the revision of the last change of a room that it gets.
+    #[cbor(n(12), with = "adapter")]
+    pub(crate) rooms_changed: Map<Region, Revision>,
 }
 
 impl Regions {
@@ -282,6 +315,14 @@ impl Regions {
     pub fn serving(&self) -> impl Iterator<Item = &Region> {
         let all = self.records.iter();
         all.filter_map(|(name, record)| (record.status == RegionStatus::Serving).then_some(name))
+    }
+
+    /// Whether `region` has the status [`RegionStatus::Serving`].
+    #[must_use]
+    pub fn serves(&self, region: &Region) -> bool {
+        self.records
+            .get(region)
+            .is_some_and(|record| record.status == RegionStatus::Serving)
     }
 
     /// Whether this region has reported `region` as unreachable.
@@ -320,6 +361,15 @@ impl Regions {
         })
     }
 
+    /// Returns this region's last reported round trip to `region`, or zero if it has reported none.
+    #[must_use]
+    pub fn round_trip(&self, region: &Region) -> Duration {
+        let reported = self
+            .own_name()
+            .and_then(|own| self.reports.get(own)?.round_trips_ms.get(region));
+        Duration::from_millis(reported.copied().unwrap_or(0).into())
+    }
+
     /// Returns the newest fully imported revision of a region.
     #[must_use]
     pub fn imported(&self, region: &Region) -> Revision {
@@ -341,7 +391,7 @@ impl State {
         self.nodes.values().chain(self.regions.nodes.values())
     }
 
-    /// Counts the participants that a region serves.
+    /// Counts the participants that a region serves in this region's rooms and copies.
     #[must_use]
     pub fn participants_in(&self, region: &Region) -> u32 {
         self.nodes_in(region)
@@ -427,7 +477,8 @@ pub enum RegionCommand {
     #[n(4)]
     Import(#[n(0)] Import),
     /// Removes the participants of an unreachable region. A later import restores any that the
-    /// region still serves.
+    /// region still serves. Its backup region becomes a holder of its rooms. A region that does not serve
+    /// also leaves the index.
     #[n(5)]
     Evict(#[n(0)] Region),
     /// Reserves a slot under a room's `max_participants` limit for a join. Proposed in the region
@@ -443,6 +494,16 @@ pub enum RegionCommand {
         /// The room's `max_participants`, as known in the region that handles the join.
         #[n(2)]
         limit: u32,
+    },
+    /// Makes this region a holder of a room, so that the other holders export it here. The room need not exist.
+    #[n(7)]
+    Hold {
+        /// The room's name.
+        #[n(0)]
+        room: RoomName,
+        /// Whether all regions get the index record at once, and not only the room's known replicas.
+        #[n(1)]
+        is_announced: bool,
     },
 }
 

@@ -281,6 +281,15 @@ impl Room {
         self.homes.contains_key(&node) || self.audience_nodes().contains(&node)
     }
 
+    /// Returns the room of origin of each participant that this region forwards into the room.
+    pub(crate) fn own_forwarded_from(&self) -> impl Iterator<Item = &RoomName> {
+        let own = self
+            .participants
+            .at(FORWARDED_HOME)
+            .filter(|one| one.presence.imported_from.is_none());
+        own.filter_map(|one| one.forwarded_from.as_ref())
+    }
+
     /// Whether a viewer or a participant other than agents and recorders keeps the room open.
     pub(crate) fn is_used(&self) -> bool {
         self.participants.counts().seats > 0 || self.audience.is_some()

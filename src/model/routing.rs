@@ -165,15 +165,6 @@ impl State {
         best.map(|node| node.id)
     }
 
-    /// Returns the region that enforces a room's participant limit. Rendezvous hashing chooses
-    /// among the serving regions.
-    #[must_use]
-    pub fn home_region(&self, room: &RoomName) -> Option<&Region> {
-        let hash = |text: &str| mix(fnv1a(text.as_bytes()));
-        let serving = self.regions.serving();
-        serving.max_by_key(|region| mix(hash(room.as_str()) ^ hash(region.as_str())))
-    }
-
     /// Returns the nodes that store a participant's takeover checkpoints, starting with the node
     /// that would become its new home. Regions with five or more serving nodes add a second
     /// standby, so the encryption keys survive the loss of any two nodes. A multi-region cluster
@@ -220,8 +211,12 @@ impl State {
             .get(room)
             .and_then(|room| room.participants.with_sid(sid));
         nodes.extend(participant.and_then(|one| one.presence.standby));
-        nodes.extend(self.remote_standby(sid, former));
         if let Some(former) = self.node(former) {
+            nodes.extend(
+                self.regions
+                    .backups(&former.region)
+                    .filter_map(|backup| self.standby_in(backup, sid)),
+            );
             let absent = self.nodes_in(&former.region);
             let absent = absent.filter(|node| node.state != NodeState::Serving);
             nodes.extend(absent.map(|node| node.id));
@@ -263,16 +258,21 @@ impl State {
         remote.or_else(|| peers.max_by_key(|peer| (weight(key.as_str(), *peer), *peer)))
     }
 
-    /// Returns a standby in another serving region, chosen by rendezvous hashing.
+    /// Returns a standby in the backup region of `home`, chosen by rendezvous hashing.
     ///
     /// If the home's region fails, this standby's checkpoints restore the SCTP association. The
     /// client then loses none of its buffered data messages.
     #[must_use]
     pub fn remote_standby(&self, sid: &ParticipantSid, home: NodeId) -> Option<NodeId> {
-        let own = &self.node(home)?.region;
-        let regions = self.regions.serving().filter(|region| *region != own);
-        let nodes = regions.flat_map(|region| self.nodes_in(region));
-        let serving = nodes
+        self.standby_in(self.regions.backup(&self.node(home)?.region)?, sid)
+    }
+
+    fn standby_in(&self, region: &Region, sid: &ParticipantSid) -> Option<NodeId> {
+        if !self.regions.serves(region) {
+            return None;
+        }
+        let serving = self
+            .nodes_in(region)
             .filter(|node| node.state == NodeState::Serving)
             .map(|node| node.id);
         serving.max_by_key(|node| (weight(sid.as_str(), *node), *node))

@@ -16,6 +16,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flotilla_config::Config;
+use flotilla_control::holders::concerned;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_net::memory::Budget;
@@ -38,6 +39,7 @@ mod body;
 mod demo;
 mod forward;
 pub mod health;
+mod holders;
 mod inflate;
 pub mod listeners;
 mod metrics;
@@ -129,7 +131,20 @@ impl Shared {
         if claims.identity().is_empty() {
             return Ok(());
         }
-        claims.check_revocation(&*self.read_or_local().await)
+        let state = self.read_or_local().await;
+        // A revocation is acknowledged once the room's replicas have it.
+        if let Some(room) = claims
+            .video
+            .as_ref()
+            .map(|video| video.room.as_str().into())
+            && state.is_held_elsewhere(&room)
+        {
+            self.sessions
+                .remote
+                .catch_up_with(concerned(&state, Some(&room)))
+                .await;
+        }
+        claims.check_revocation(&self.group.state())
     }
 
     /// Returns the state after a linearizable read. Without a quorum, returns this node's own state.

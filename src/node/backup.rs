@@ -19,7 +19,7 @@ use crate::secret::Secrets;
 /// The purpose of the key that seals the catalog.
 const CATALOG: &str = "catalog in a backup";
 const MAGIC: &[u8] = b"flotilla-backup ";
-const FORMAT: &[u8] = b"3";
+const FORMAT: &[u8] = b"4";
 
 /// What a backup records of the node's configuration.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use flotilla_model::State;
 use flotilla_model::command::{Command, Outcome, Rejection, Reply};
-use flotilla_model::id::{Identity, RequestId, UnixMillis};
+use flotilla_model::holders::RoomHash;
+use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
 use flotilla_model::room::Room;
 use flotilla_raft::{ProposeError, ReadError};
 use flotilla_signal::proto::ParticipantInfo;
@@ -85,12 +86,29 @@ impl Executor {
         Self { remote, audience }
     }
 
-    /// Returns the state after a linearizable read, with the changes of the reachable regions.
+    /// Returns the state after a linearizable read of `room`. A room that only other regions have is imported.
     ///
     /// # Errors
     /// The region has no quorum.
-    pub async fn read(&self) -> Result<Arc<State>, ReadError> {
-        self.remote.read().await
+    pub async fn read(&self, room: &RoomName) -> Result<Arc<State>, ReadError> {
+        self.import(room).await;
+        self.remote.read_room(room).await
+    }
+
+    /// Imports `room` if only other regions have it. The server API forwards its calls instead.
+    pub async fn import(&self, room: &RoomName) {
+        let state = self.remote.group.state();
+        if state.is_held_elsewhere(room)
+            || !state.rooms.contains_key(room)
+                && !self
+                    .remote
+                    .locate(room)
+                    .await
+                    .having(RoomHash::of(room))
+                    .is_empty()
+        {
+            self.remote.import_room(room).await;
+        }
     }
 
     /// Asks the audience nodes of `room` for the viewer with this identity.
@@ -194,7 +212,11 @@ impl Executor {
             return None;
         }
         // Without a quorum, this node's copy of the audience nodes is the best there is.
-        let state = self.read().await.unwrap_or_else(|_| group.state());
+        let state = self
+            .remote
+            .read_room(name)
+            .await
+            .unwrap_or_else(|_| group.state());
         let room = state.rooms.get(name).filter(|room| !is_logged(room))?;
         self.audience.change_anywhere(room, request, command).await
     }

@@ -2,7 +2,7 @@
 //!
 //! Each pair of nodes has one ordered link per direction. Reliable frames have sequence numbers,
 //! are buffered until acknowledged, and are retransmitted after a reconnect. The mesh also collects
-//! liveness data for the failure detector.
+//! liveness data for the failure detector. A link to another region exists only while it is in use.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -51,7 +51,7 @@ pub use proto::frame::Body;
 
 /// The version of the inter-node protocols: gRPC messages, encrypted payloads and relay packets.
 /// Nodes of different versions reject each other. A new optional field needs no new version.
-pub const VERSION: u8 = 11;
+pub const VERSION: u8 = 12;
 
 /// The newest Raft log format and inter-node protocol versions that this build supports.
 pub const FORMATS: Formats = Formats {
@@ -74,6 +74,8 @@ pub const REMOTE_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without a response after which a node is no longer chosen for RPCs. It exceeds two
 /// cross-region ping intervals.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
+/// Time without use after which a link to another region closes. It exceeds the interval of audience reports.
+const REMOTE_LINGER: Duration = Duration::from_secs(10);
 /// Capacity of the queue of messages received from other nodes. A full queue applies backpressure
 /// to the inter-node links.
 pub const INBOUND_MAX: usize = 8192;
@@ -131,6 +133,8 @@ struct Shared {
     /// The outgoing link to each node. Links are added and removed as the cluster membership
     /// changes.
     links: Mutex<BTreeMap<NodeId, Link>>,
+    /// The cluster addresses of the nodes in other regions, with or without a link. Locked after `links`.
+    remote: Mutex<BTreeMap<NodeId, String>>,
     /// The status of each link. Written by link tasks, read by failure detection and the admin API.
     health: Arc<Mutex<BTreeMap<NodeId, Health>>>,
     liveness: SharedLiveness,
@@ -141,6 +145,8 @@ struct Shared {
 
 struct Link {
     address: String,
+    /// The last use of a link to another region.
+    used_at: Option<Instant>,
     queue: Queue,
     claims: claims::ClaimQueue,
     /// Interrupts the reconnect backoff.
@@ -177,6 +183,7 @@ impl Mesh {
                 channels,
                 metrics,
                 links: Mutex::default(),
+                remote: Mutex::default(),
                 health: Arc::default(),
                 liveness: SharedLiveness::default(),
                 remote_liveness: SharedLiveness::default(),
@@ -230,7 +237,8 @@ impl Mesh {
             boot,
             delivery: receipt.map(Receipt::delivery),
         };
-        let taken = lock(&self.shared.links)
+        let taken = self
+            .links_with(to)
             .get(&to)
             .is_some_and(|link| link.queue.push(queued));
         if !taken {
@@ -245,29 +253,55 @@ impl Mesh {
         self.set_all_nodes(nodes, &BTreeMap::new());
     }
 
-    /// Like [`Mesh::set_nodes`], but also links to the `remote` nodes in other regions.
+    /// Like [`Mesh::set_nodes`], but also knows the `remote` nodes in other regions. Their links open on use.
     pub fn set_all_nodes(
         &self,
         nodes: &BTreeMap<NodeId, String>,
         remote: &BTreeMap<NodeId, String>,
     ) {
         let mut links = lock(&self.shared.links);
-        links.retain(|node, link| {
-            let keep = nodes.get(node).or(remote.get(node)) == Some(&link.address);
-            if !keep {
-                self.shared.channels.evict(&link.address);
-                lock(&self.shared.health).remove(node);
-                self.liveness_of(*node).remove(*node);
-            }
-            keep
+        lock(&self.shared.remote).clone_from(remote);
+        self.retain(&mut links, |node, link| {
+            nodes.get(&node).or(remote.get(&node)) == Some(&link.address)
         });
-        for (node, address) in nodes.iter().chain(remote) {
+        for (node, address) in nodes {
             if *node != self.shared.own.node && !links.contains_key(node) {
-                links.insert(*node, self.open(*node, address, remote.contains_key(node)));
+                links.insert(*node, self.open(*node, address, false));
             }
         }
         for link in links.values() {
             link.reconnect.notify_one();
+        }
+    }
+
+    /// Opens the link to a node of another region, or keeps it open for [`REMOTE_LINGER`].
+    pub(crate) fn use_link(&self, node: NodeId) {
+        drop(self.links_with(node));
+    }
+
+    /// Closes the links to other regions that nothing has used for [`REMOTE_LINGER`].
+    pub(crate) fn close_unused(&self, now: Instant) {
+        self.retain(&mut lock(&self.shared.links), |_, link| {
+            link.used_at.is_none_or(|at| now < at + REMOTE_LINGER)
+        });
+    }
+
+    /// Locks the links, after [`Self::use_link`] for `node`.
+    fn links_with(&self, node: NodeId) -> MutexGuard<'_, BTreeMap<NodeId, Link>> {
+        let mut links = lock(&self.shared.links);
+        if let Some(link) = links.get_mut(&node) {
+            link.used_at = link.used_at.map(|_| Instant::now());
+        } else if let Some(address) = lock(&self.shared.remote).get(&node) {
+            links.insert(node, self.open(node, address, true));
+        }
+        links
+    }
+
+    fn retain(&self, links: &mut BTreeMap<NodeId, Link>, keeps: impl Fn(NodeId, &Link) -> bool) {
+        for (node, link) in links.extract_if(.., |node, link| !keeps(*node, link)) {
+            self.shared.channels.evict(&link.address);
+            lock(&self.shared.health).remove(&node);
+            self.liveness_of(node).remove(node);
         }
     }
 
@@ -326,6 +360,7 @@ impl Mesh {
         Link {
             address: address.to_owned(),
             queue,
+            used_at: is_remote.then(Instant::now),
             claims: Default::default(),
             reconnect,
             tasks: [task.abort_handle(), ping.abort_handle()],
@@ -404,7 +439,7 @@ impl Mesh {
         boot: BootId,
         within: Duration,
     ) -> Option<Finding> {
-        let address = lock(&self.shared.links).get(&via)?.address.clone();
+        let address = self.address(via)?;
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let request = proto::IndirectPingRequest {
             node: node.0,
@@ -433,10 +468,10 @@ impl Mesh {
         self.shared.channels.set_detour(&link.address, tunnel);
     }
 
-    /// Returns a node's cluster address.
+    /// Returns a node's cluster address. That counts as a use of its link.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<String> {
-        let links = lock(&self.shared.links);
+        let links = self.links_with(node);
         links.get(&node).map(|link| link.address.clone())
     }
 
@@ -477,7 +512,7 @@ impl Mesh {
         within: Duration,
     ) -> Option<proto::ClaimReply> {
         let (claims, address) = {
-            let links = lock(&self.shared.links);
+            let links = self.links_with(node);
             let link = links.get(&node)?;
             (link.claims.clone(), link.address.clone())
         };
@@ -494,9 +529,8 @@ impl Mesh {
     /// # Errors
     /// Fails if the node refuses or is unreachable.
     pub async fn crash(&self, node: NodeId) -> Result<(), String> {
-        let address = lock(&self.shared.links)
-            .get(&node)
-            .map(|link| link.address.clone())
+        let address = self
+            .address(node)
             .ok_or_else(|| format!("node {node} is not known"))?;
         let channel = self
             .shared

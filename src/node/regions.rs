@@ -4,18 +4,22 @@
 //! cross-region replication. In a single-region cluster, each call returns at once or uses the
 //! local Raft group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_control::holders::{concerned, contacts, room_of, standing_links};
 use flotilla_model::State;
 use flotilla_model::command::{Command, Join, LoggedCommand, Rejection, Reply};
 use flotilla_model::encoding::{decode_reply, encode_entry};
-use flotilla_model::id::{Region, RequestId, Revision, UnixMillis};
+use flotilla_model::holders::RoomHash;
+use flotilla_model::id::{NodeId, Region, RequestId, Revision, RoomName, UnixMillis};
+use flotilla_model::limit::HOLD_MS;
 use flotilla_model::region::RegionCommand;
+use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError, ReadError};
 use futures_util::future::join_all;
-use rand::seq::SliceRandom as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
 use tracing::warn;
@@ -25,7 +29,11 @@ use crate::mesh::proto::regions_client::RegionsClient;
 use crate::mesh::{Mesh, proto};
 use crate::proposal::new_request;
 
+mod exchange;
 pub mod service;
+
+pub use exchange::Answers;
+use exchange::{Query, Queues};
 
 /// Timeout for best-effort RPCs to another region.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,6 +42,10 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long a resume waits for links to other regions to reconnect after a partition. It is below
 /// the 5 s resume timeout of LiveKit's Rust-based SDKs.
 const RECONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Timeout for the commit of a hold. It is longer than an election, and shorter than that resume timeout.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which links to other regions open and close.
+const LINK_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum attempts to commit a change to a participant. Another attempt is needed if the
 /// participant has moved to another region meanwhile.
 const ATTEMPTS_MAX: u128 = 4;
@@ -45,6 +57,7 @@ pub struct Remote {
     pub group: Group,
     /// Links to other nodes, for checking which nodes are reachable.
     pub mesh: Mesh,
+    queues: Queues,
 }
 
 /// Returns a cross-region RPC client for the node at a cluster address.
@@ -73,6 +86,109 @@ pub(crate) fn encode(request: RequestId, command: Command) -> Vec<u8> {
 }
 
 impl Remote {
+    /// Creates a node's client.
+    #[must_use]
+    pub fn new(group: Group, mesh: Mesh) -> Self {
+        Self {
+            group,
+            mesh,
+            queues: Queues::default(),
+        }
+    }
+
+    /// Keeps the [`standing_links`] open, and closes unused ones, until the task is dropped.
+    pub async fn maintain_links(&self) {
+        let mut interval = aligned_interval(LINK_INTERVAL);
+        loop {
+            let mesh = &self.mesh;
+            for node in standing_links(&self.group.state(), mesh.own_id(), |node| {
+                mesh.is_unreachable(node)
+            }) {
+                mesh.use_link(node);
+            }
+            mesh.close_unused(std::time::Instant::now());
+            interval.tick().await;
+        }
+    }
+
+    /// Performs a linearizable read of a room, with the changes of its other reachable replicas.
+    ///
+    /// # Errors
+    /// As [`Group::read`].
+    pub async fn read_room(&self, room: &RoomName) -> Result<Arc<State>, ReadError> {
+        let state = self.group.read().await?;
+        self.catch_up_with(concerned(&state, Some(room))).await;
+        Ok(self.group.state())
+    }
+
+    /// Asks all other regions whether they have a room. The index can be 200 ms behind.
+    pub async fn locate(&self, room: &RoomName) -> Answers {
+        let query = Query {
+            replicates: false,
+            room: Some(RoomHash::of(room)),
+        };
+        self.exchange(concerned(&self.group.state(), None), query)
+            .await
+    }
+
+    /// Makes this region a holder of a room for at least 15 s. Does nothing without a quorum.
+    pub async fn hold(&self, room: &RoomName, is_announced: bool) {
+        let state = self.group.state();
+        let until = self.group.time().after(HOLD_MS / 2);
+        let hold = state.regions.holds.get(&RoomHash::of(room));
+        if is_announced || hold.is_none_or(|hold| hold.release_at.is_some_and(|at| at < until)) {
+            let command = RegionCommand::Hold {
+                room: room.clone(),
+                is_announced,
+            };
+            let _ = timeout(
+                HOLD_TIMEOUT,
+                self.group.propose(new_request(), command.into()),
+            )
+            .await;
+        }
+    }
+
+    /// Makes this region a holder of a room, and imports the parts of the other holders. If the index has none,
+    /// all regions are asked, and learn of this holder.
+    pub async fn import_room(&self, name: &RoomName) -> Answers {
+        let room = RoomHash::of(name);
+        let state = self.group.state();
+        if state.regions.own.is_none() {
+            return Answers::default();
+        }
+        let is_unknown = !state.rooms.contains_key(name) && !state.is_held_elsewhere(name);
+        self.hold(name, is_unknown).await;
+        let state = self.group.state();
+        let regions = if is_unknown {
+            concerned(&state, None)
+        } else {
+            state
+                .regions
+                .other_holders(room)
+                .into_iter()
+                .cloned()
+                .collect()
+        };
+        self.exchange(
+            regions,
+            Query {
+                replicates: true,
+                room: Some(room),
+            },
+        )
+        .await
+    }
+
+    /// Imports the room to which `command` moves or forwards a participant.
+    async fn import_destination(&self, command: &Command) {
+        if let Command::MoveParticipant { destination, .. }
+        | Command::ForwardParticipant { destination, .. } = command
+        {
+            self.import_room(&destination.name).await;
+        }
+    }
+
     /// Performs a linearizable read in this region, after [`Self::catch_up`] with the other regions.
     ///
     /// # Errors
@@ -82,24 +198,16 @@ impl Remote {
         self.group.read().await
     }
 
-    /// Waits until this node has imported all changes that other regions committed before the call.
+    /// Waits until this node has imported what all other regions committed for it before the call.
     /// Skips regions that do not respond within a second.
     pub async fn catch_up(&self) {
-        self.exchange(Revision(0)).await;
+        self.catch_up_with(concerned(&self.group.state(), None))
+            .await;
     }
 
-    /// Waits until each other region has imported `revision`, then imports that region's changes.
-    /// Returns whether any region confirmed its import.
-    async fn exchange(&self, revision: Revision) -> bool {
-        let state = self.group.state();
-        let deadline = Instant::now() + CALL_TIMEOUT;
-        let regions = state.regions.others().map(async |(region, _)| {
-            let reply = timeout_at(deadline, self.synchronize(&state, region, revision));
-            let changed = reply.await.ok()??.changed;
-            self.has_imported(region, Revision(changed), deadline).await;
-            Some(())
-        });
-        join_all(regions).await.contains(&Some(()))
+    /// Like [`Self::catch_up`], but only with `regions`.
+    pub async fn catch_up_with(&self, regions: BTreeSet<Region>) {
+        self.exchange(regions, Query::default()).await;
     }
 
     async fn has_imported(&self, region: &Region, revision: Revision, by: Instant) -> bool {
@@ -125,28 +233,22 @@ impl Remote {
             state.regions.others().all(|(region, _)| {
                 let mut nodes = state.nodes_in(region).filter(|node| !node.state.is_lost());
                 self.is_reachable(&state, region)
-                    && nodes.all(|node| links.get(&node.id).is_some_and(|link| link.connected))
+                    && nodes.all(|node| links.get(&node.id).is_none_or(|link| link.connected))
             })
         };
         wait_until(RECONNECT_TIMEOUT, is_in_contact).await;
         self.catch_up().await;
     }
 
-    /// Waits up to a second for the other regions to import the changes that this node has applied.
-    /// Returns whether at least one region did.
-    pub async fn replicate(&self) -> bool {
-        self.exchange(self.group.state().regions.changed).await
-    }
-
-    /// Waits up to a second for each other region to import this region's `revision`. Returns the
-    /// responses of the regions that did.
-    pub async fn synchronize_all(
-        &self,
-        revision: Revision,
-    ) -> BTreeMap<Region, proto::SynchronizeReply> {
+    /// Returns the revisions and the leader of each other region that answers within a second.
+    pub async fn synchronize_all(&self) -> BTreeMap<Region, proto::SynchronizeReply> {
         let state = self.group.state();
         let requests = state.regions.others().map(async |(region, _)| {
-            let reply = timeout(CALL_TIMEOUT, self.synchronize(&state, region, revision)).await;
+            let reply = timeout(
+                CALL_TIMEOUT,
+                self.synchronize(&state, region, Revision(0), BTreeSet::new()),
+            )
+            .await;
             Some((region.clone(), reply.ok()??))
         });
         join_all(requests).await.into_iter().flatten().collect()
@@ -157,11 +259,16 @@ impl Remote {
         state: &State,
         region: &Region,
         revision: Revision,
+        rooms: BTreeSet<RoomHash>,
     ) -> Option<proto::SynchronizeReply> {
         let request = proto::SynchronizeRequest {
             cluster_id: self.mesh.cluster_id().to_owned(),
             region: state.regions.own_name()?.to_string(),
             revision: revision.0,
+            rooms: rooms
+                .into_iter()
+                .map(|room| room.0.to_vec().into())
+                .collect(),
         };
         for mut client in self.clients(state, region) {
             if let Ok(reply) = client.synchronize(request.clone()).await {
@@ -171,8 +278,8 @@ impl Remote {
         None
     }
 
-    /// Calls [`Self::catch_up`], then proposes an API command in the responsible region. The
-    /// returned flag tells whether the change has reached a second region.
+    /// Catches up with the regions that an API command concerns, then proposes it in the responsible region.
+    /// The returned flag tells whether the change has reached a second region.
     ///
     /// # Errors
     /// As [`Group::propose`]. Also fails if the participant's region does not respond.
@@ -185,8 +292,13 @@ impl Remote {
             return self.propose_here(request, command).await;
         }
         let begun = Instant::now();
+        self.import_destination(&command).await;
         for attempt in 0..ATTEMPTS_MAX {
-            self.catch_up().await;
+            // The leader may be holding back the index record of a new holder.
+            let _ = timeout(CALL_TIMEOUT, self.group.read()).await;
+            let state = self.group.state();
+            self.catch_up_with(concerned(&state, room_of(&state, &command)))
+                .await;
             // Derive a new request id for each attempt, because the Raft state machine deduplicates
             // by id. Bit 0 is reserved to distinguish the commands of one API call.
             let request = RequestId(request.0 ^ (attempt << 1));
@@ -215,7 +327,8 @@ impl Remote {
         Ok((reply, self.has_imported(region, changed, deadline).await))
     }
 
-    /// Commits a command in this region, then calls [`Self::replicate`].
+    /// Commits a command in this region, and waits up to a second until the regions that it concerns have
+    /// imported it. The flag tells whether one of them has.
     ///
     /// Fails with [`Rejection::StaleEpoch`] if another region took the participant over before
     /// importing the change. The caller must then retry in that region.
@@ -224,21 +337,72 @@ impl Remote {
         request: RequestId,
         command: Command,
     ) -> Result<(Reply, bool), ProposeError> {
-        let session = || {
-            let state = self.group.state();
+        let session = |state: &State| {
             state
                 .changed_by(&command)
                 .map(|one| (one.sid.clone(), one.epoch.term()))
         };
-        let before = session();
+        let before = self.group.state();
         let reply = self.group.propose(request, command.clone()).await?;
-        let is_copied = self.replicate().await;
-        match before.zip(session()) {
+        let after = self.group.state();
+        // Without a room, the command has changed what all regions share, such as a revocation.
+        let room = room_of(&before, &command)
+            .filter(|room| before.rooms.contains_key(*room) || after.rooms.contains_key(*room));
+        let replicas = &concerned(&before, room) | &concerned(&after, room);
+        // A client may join a new room in any region, so each needs the index record.
+        let is_new = room.is_some_and(|room| !before.rooms.contains_key(room));
+        let awaited = if is_new {
+            concerned(&after, None)
+        } else {
+            replicas.clone()
+        };
+        let answers = self
+            .exchange(
+                awaited,
+                Query {
+                    replicates: true,
+                    room: None,
+                },
+            )
+            .await;
+        match session(&before).zip(session(&self.group.state())) {
             Some(((sid, term), (sid_now, term_now))) if sid == sid_now && term != term_now => {
                 Err(Rejection::StaleEpoch.into())
             }
-            _ => Ok((reply, is_copied)),
+            _ => Ok((
+                reply,
+                replicas.iter().any(|region| answers.contains(region)),
+            )),
         }
+    }
+
+    /// Offers a worker's claim of a job that is unknown here to all other regions. The region that schedules the
+    /// job then exports its room to this one.
+    ///
+    /// # Errors
+    /// [`Rejection::TokenRevoked`] if a retry has superseded the job, and [`Rejection::DispatchNotFound`] if no
+    /// reachable region knows it.
+    pub async fn claim_unknown_job(
+        &self,
+        request: RequestId,
+        claim: &Command,
+    ) -> Result<(), Rejection> {
+        let state = self.group.state();
+        let offers = state
+            .regions
+            .others()
+            .map(|(region, _)| self.propose_in(&state, region, request, claim.clone()));
+        let mut offers: FuturesUnordered<_> = offers.collect();
+        while let Some(result) = offers.next().await {
+            match result {
+                Ok(_) => return Ok(()),
+                Err(ProposeError::Rejected(
+                    rejection @ (Rejection::TokenRevoked | Rejection::StaleSession),
+                )) => return Err(rejection),
+                Err(_) => {}
+            }
+        }
+        Err(Rejection::DispatchNotFound)
     }
 
     /// Proposes a command in another region. Returns the reply, and a revision at which that region
@@ -253,6 +417,11 @@ impl Remote {
         let request = proto::ProposeRequest {
             cluster_id: self.mesh.cluster_id().to_owned(),
             entry: encode(request, command).into(),
+            region: state
+                .regions
+                .own_name()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
         };
         let begun = Instant::now();
         let mut failure = ProposeError::NoLeader {
@@ -284,19 +453,23 @@ impl Remote {
     /// # Errors
     /// Returns [`Rejection::RoomFull`] if no slot is free.
     pub async fn reserve_seat(&self, join: &Join) -> Result<(), Rejection> {
-        let state = self.group.state();
-        let options = state.rooms.get(&join.room).map(|room| &room.options);
-        let options = options.or(join.create.as_ref().map(|create| &create.options));
-        let limit = options.map_or(0, |options| options.max_participants);
-        let needs_seat = limit > 0
-            && join.needs_seat()
-            && !state.is_revoked(&join.room, join.identities(), join.token_issued_at);
-        let Some(home) = state.home_region(&join.room) else {
+        let limit_in = |state: &State| {
+            let options = state.rooms.get(&join.room).map(|room| &room.options);
+            let options = options.or(join.create.as_ref().map(|create| &create.options))?;
+            let needs_seat = options.max_participants > 0
+                && join.needs_seat()
+                && !state.is_revoked(&join.room, join.identities(), join.token_issued_at);
+            needs_seat.then_some(options.max_participants)
+        };
+        let mut state = self.group.state();
+        if limit_in(&state).is_some() && !state.rooms.contains_key(&join.room) {
+            // Regions that create the room at the same time must agree on its oldest holder.
+            self.import_room(&join.room).await;
+            state = self.group.state();
+        }
+        let Some((limit, home)) = limit_in(&state).zip(state.home_region(&join.room)) else {
             return Ok(());
         };
-        if !needs_seat {
-            return Ok(());
-        }
         let reserve = async || {
             let room = join.room.clone();
             let identity = join.identity.clone();
@@ -323,29 +496,38 @@ impl Remote {
         }
     }
 
-    fn is_reachable(&self, state: &State, region: &Region) -> bool {
-        !state.regions.is_silent(region) && !self.reachable_addresses(state, region).is_empty()
+    /// Whether `region` is not silent, and one of this node's contacts there answers pings.
+    #[must_use]
+    pub fn is_reachable(&self, state: &State, region: &Region) -> bool {
+        !state.regions.is_silent(region) && self.reachable_nodes(state, region).next().is_some()
     }
 
-    /// Returns RPC clients for a region's reachable nodes. The list is empty if the region is
-    /// marked as unresponsive.
-    fn clients(&self, state: &State, region: &Region) -> Vec<RegionsClient<PeerChannel>> {
-        if state.regions.is_silent(region) {
-            return Vec::new();
-        }
-        self.reachable_addresses(state, region)
+    /// Returns RPC clients for a region's reachable nodes. There is none if the region is silent.
+    fn clients(
+        &self,
+        state: &State,
+        region: &Region,
+    ) -> impl Iterator<Item = RegionsClient<PeerChannel>> + Send {
+        let nodes = (!state.regions.is_silent(region))
+            .then(|| self.reachable_nodes(state, region).collect::<Vec<_>>());
+        nodes.unwrap_or_default().into_iter().filter_map(|node| {
+            client(
+                self.mesh.channels(),
+                &self.mesh.address(node)?,
+                Lane::Consensus,
+            )
+            .ok()
+        })
+    }
+
+    /// Returns those of this node's [`contacts`] in `region` that are not known to be unreachable.
+    pub(crate) fn reachable_nodes(
+        &self,
+        state: &State,
+        region: &Region,
+    ) -> impl Iterator<Item = NodeId> + Send {
+        contacts(state, self.mesh.own_id(), region)
             .into_iter()
-            .filter_map(|address| client(self.mesh.channels(), &address, Lane::Consensus).ok())
-            .collect()
-    }
-
-    /// Returns the cluster addresses of a region's reachable nodes, in random order.
-    pub(crate) fn reachable_addresses(&self, state: &State, region: &Region) -> Vec<String> {
-        let nodes = state.nodes_in(region);
-        let nodes =
-            nodes.filter(|node| !node.state.is_lost() && !self.mesh.is_unreachable(node.id));
-        let mut addresses: Vec<_> = nodes.map(|node| node.cluster_address.clone()).collect();
-        addresses.shuffle(&mut rand::rng());
-        addresses
+            .filter(|node| !self.mesh.is_unreachable(*node))
     }
 }

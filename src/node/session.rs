@@ -80,10 +80,7 @@ impl Sessions {
         (takeover, audience): (Arc<Takeover>, Audience),
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        let remote = Remote {
-            group: group.clone(),
-            mesh: hub.mesh().clone(),
-        };
+        let remote = Remote::new(group.clone(), hub.mesh().clone());
         Arc::new(Self {
             executor: Executor::new(remote.clone(), audience.clone()),
             remote,

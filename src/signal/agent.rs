@@ -12,6 +12,7 @@ use flotilla_model::agent::{
     AgentCommand, JOB_ATTRIBUTE, JobKey, JobKind, JobPhase, JobUpdate, JobView, Load, Pool,
     Progress,
 };
+use flotilla_model::command::Rejection;
 use flotilla_model::encoding::digest;
 use flotilla_model::id::{JobId, UnixMillis, WorkerId};
 use flotilla_model::limit::NAME_BYTES_MAX;
@@ -474,7 +475,12 @@ impl WorkerSession {
     /// unknown jobs continue, because development tools start jobs without a dispatch.
     fn report(&mut self, state: &State, id: JobId, update: JobUpdate) -> Option<Step> {
         let Some(JobView { job, .. }) = state.job(&id) else {
-            return terminate_if_superseded(state, &id, &update).map(Step::Send);
+            // The worker may have reconnected to a region that lacks the job's room.
+            let may_be_elsewhere =
+                update == JobUpdate::Running && state.regions.own.is_some() && id.parts().is_some();
+            return terminate_if_superseded(state, &id, &update)
+                .map(Step::Send)
+                .or_else(|| may_be_elsewhere.then(|| self.propose(id, update, None)));
         };
         let runs = update == JobUpdate::Running;
         if !runs {
@@ -494,12 +500,20 @@ impl WorkerSession {
 }
 
 /// Returns the reply for a worker whose `command` was rejected. The session had checked the report against a
-/// state that was behind the log. `state` must include the cause of the rejection.
+/// state that was behind the log. `state` must include the cause of the rejection,
+/// unless another region has answered [`Rejection::TokenRevoked`] for a superseded attempt.
 #[must_use]
-pub fn reply_to_rejected(state: &State, command: &AgentCommand) -> Option<Box<Message>> {
+pub fn reply_to_rejected(
+    state: &State,
+    command: &AgentCommand,
+    rejection: &Rejection,
+) -> Option<Box<Message>> {
     let AgentCommand::UpdateJob(_, id, update) = command else {
         return None;
     };
+    if *rejection == Rejection::TokenRevoked && *update == JobUpdate::Running {
+        return Some(Box::new(termination(id)));
+    }
     terminate_if_superseded(state, id, update)
 }
 
@@ -550,7 +564,10 @@ mod tests {
             1,
             report("w1", &job, JobUpdate::Accepted("agent".into()))
         ));
-        assert_eq!(reply_to_rejected(&state, &claim), None);
+        assert_eq!(
+            reply_to_rejected(&state, &claim, &Rejection::DispatchNotFound),
+            None
+        );
 
         assert!(apply(
             &mut state,
@@ -560,7 +577,7 @@ mod tests {
         assert!(apply(&mut state, 60_000, Command::Expire));
         assert!(!apply(&mut state, 60_000, claim.clone().into()));
         assert_eq!(
-            reply_to_rejected(&state, &claim),
+            reply_to_rejected(&state, &claim, &Rejection::DispatchNotFound),
             Some(Box::new(termination(&job.id())))
         );
     }

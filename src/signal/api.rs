@@ -3,7 +3,7 @@
 //! `flotilla-node` verifies the token and passes the body and claims to [`Method::parse`]. It then
 //! executes the returned [`Call`], which also encodes the response. Errors follow Twirp version 7.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
 use flotilla_model::State;
@@ -190,6 +190,19 @@ pub enum Call {
     FromState(Option<Command>, StateResponder),
 }
 
+/// The rooms that a call reads or changes. It decides which regions answer the call.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Scope {
+    /// Only records that all regions share.
+    Cluster,
+    /// One room.
+    Room(RoomName),
+    /// The rooms of `ListRooms`: all, if the set is empty. [`room::merge_lists`] joins the regions' responses.
+    Rooms(BTreeSet<RoomName>),
+    /// The rooms of the ingresses in the response. [`ingress::merge_lists`] joins the regions' responses.
+    Ingresses,
+}
+
 /// The replicated state around a request's command.
 #[derive(Clone, Copy, Debug)]
 pub struct States<'a> {
@@ -202,7 +215,7 @@ pub struct States<'a> {
 type Respond = dyn FnOnce(&ApiRequest<'_>, States<'_>) -> Result<Vec<u8>, ApiError> + Send;
 
 /// Encodes the response of a [`Call::FromState`].
-pub struct StateResponder(Box<Respond>);
+pub struct StateResponder(Box<Respond>, Scope);
 
 impl StateResponder {
     /// Encodes the response to `request`.
@@ -222,14 +235,30 @@ impl fmt::Debug for StateResponder {
 }
 
 impl Call {
+    /// Returns the rooms that the call reads or changes.
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        match self {
+            Self::Propose { command, .. } => {
+                command.room().cloned().map_or(Scope::Cluster, Scope::Room)
+            }
+            Self::Read(query) => query.scope(),
+            Self::Send(send) => Scope::Room(send.room.clone()),
+            Self::Rpc(rpc) => Scope::Room(rpc.room.clone()),
+            Self::FromState(_, responder) => responder.1.clone(),
+        }
+    }
+
     /// Returns a call whose response is the message that `respond` computes.
     fn from_state<T: Described>(
+        scope: Scope,
         command: Option<Command>,
         respond: impl FnOnce(&ApiRequest<'_>, States<'_>) -> Result<T, ApiError> + Send + 'static,
     ) -> Self {
-        let responder = StateResponder(Box::new(|request, states| {
-            Ok(request.format.write(&respond(request, states)?))
-        }));
+        let responder = StateResponder(
+            Box::new(|request, states| Ok(request.format.write(&respond(request, states)?))),
+            scope,
+        );
         Self::FromState(command, responder)
     }
 }

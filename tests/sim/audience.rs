@@ -125,6 +125,13 @@ impl fmt::Display for Phase {
 /// Fails if a viewer stays without media, if a node's count is wrong, or if the relays are no tree.
 pub fn run(size: Size) -> Result<[Phase; 3]> {
     let mut world = World::new(size);
+    // The first viewer of each region waits for the import of the room.
+    world.replicate()?;
+    world
+        .regions
+        .iter_mut()
+        .for_each(|region| region.site.hold(ROOM));
+    world.replicate()?;
     world.expected = size.viewers;
     let ramp = world.run_phase("the audience joins")?;
 
@@ -334,15 +341,18 @@ impl World {
             let Region { site, exported, .. } = region;
             site.clock.0 += STEP.as_millis() as u64;
             site.events.clear();
-            let batch = site.state.export_since(exported).context("one region")?;
-            batches.push((site.name.clone(), batch));
-            exported.clone_from(&site.state);
+            batches.push((
+                site.name.clone(),
+                std::mem::replace(exported, site.state.clone()),
+                site.state.clone(),
+            ));
         }
         for region in self.regions.iter_mut().filter(|region| region.is_up) {
             // The first region knows all others, so its batch comes first.
             let own = region.site.name.clone();
-            for (from, batch) in batches.iter().filter(|(from, _)| *from != own) {
-                let imported = region.site.import(now, from, batch.clone());
+            for (from, before, after) in batches.iter().filter(|(from, ..)| *from != own) {
+                let batch = after.export_since(before, &own).context("one region")?;
+                let imported = region.site.import(now, from, batch);
                 imported.map_err(|error| anyhow::anyhow!("import from {from}: {error:?}"))?;
                 region.seen.last_batch_at.insert(from.clone(), now);
             }
@@ -408,7 +418,7 @@ impl World {
         }
         for (from, state, report) in reports {
             let bytes = REPORT_BYTES + ARRIVAL_BYTES * report.arrivals.len() as u64;
-            for to in recipients(state, from) {
+            for to in recipients(state, &ROOM.into(), from) {
                 if let Some(node) = self.nodes.get_mut(&to) {
                     node.reports
                         .handle_report(now, from, &report.viewers, report.broadcasts);

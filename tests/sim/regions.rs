@@ -65,11 +65,15 @@ pub enum RegionBug {
     LateBatches,
     /// Tracks are relayed directly to each node of another region, bypassing its gateway.
     NoGateway,
+    /// A region withdraws its rooms from its former backup region before the new one has them.
+    FormerBackupDropped,
+    /// A region never withdraws its index records.
+    IndexKept,
 }
 
 impl RegionBug {
     /// All bugs that can be injected into the multi-region simulation.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::GapIgnored,
         Self::NoTombstones,
         Self::OrphansExported,
@@ -80,6 +84,8 @@ impl RegionBug {
         Self::TermNotRaised,
         Self::LateBatches,
         Self::NoGateway,
+        Self::FormerBackupDropped,
+        Self::IndexKept,
     ];
 
     /// Returns the first seed that violates an invariant with this bug and passes without it.
@@ -100,6 +106,10 @@ pub type Coverage = BTreeMap<&'static str, u64>;
 pub fn run(seed: u64, bug: Option<RegionBug>) -> Result<Coverage, Violation> {
     let mut simulation = Simulation::new(seed, bug);
     while simulation.now < END {
+        simulation.step()?;
+    }
+    // Holds expire and backup regions improve at any time, so a change may be on its way.
+    while simulation.check_agreement().is_err() && simulation.now < END + 3_000 {
         simulation.step()?;
     }
     simulation.check_agreement()?;
@@ -223,6 +233,7 @@ impl Simulation {
             if self.regions[at].is_up() && self.now.is_multiple_of(200) {
                 self.detect_failures(at)?;
                 self.expire(at);
+                self.check_backup(at)?;
             }
             self.follow_events(at)?;
         }
@@ -252,7 +263,12 @@ impl Simulation {
                 _ => {}
             }
         }
-        for command in commands {
+        for mut command in commands {
+            if let RegionCommand::Report(report) = &mut command
+                && self.has(RegionBug::FormerBackupDropped)
+            {
+                report.former_backup = None;
+            }
             self.check_decision(at, &command)?;
             self.regions[at].site.apply(command);
         }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, NodeState};
-use flotilla_model::id::NodeId;
+use flotilla_model::holders::RoomHash;
+use flotilla_model::id::{NodeId, Region, RoomName};
 use flotilla_model::room::Room;
 use flotilla_model::routing::mix;
 
@@ -60,6 +61,8 @@ pub struct Reports {
     sent: Report,
     sent_at: Option<Instant>,
     is_requested: bool,
+    /// The room's replicas at the last tick.
+    replicas: Vec<Region>,
     /// The last report of each other node, without its arrivals.
     received: BTreeMap<NodeId, (Instant, Report)>,
     /// The seats of the viewers that lost nodes had.
@@ -100,9 +103,19 @@ impl Report {
     }
 }
 
-/// Returns the nodes that get the reports of `node`: all others, unless they are lost.
-pub fn recipients(state: &State, node: NodeId) -> impl Iterator<Item = NodeId> {
-    let others = state.all_nodes();
+/// Returns the nodes that get the reports of `node`: all others in the room's replicas, unless they are lost.
+pub fn recipients<'a>(
+    state: &'a State,
+    room: &RoomName,
+    node: NodeId,
+) -> impl Iterator<Item = NodeId> + use<'a> {
+    let replicas = state.regions.replicas(RoomHash::of(room));
+    let remote = state
+        .regions
+        .nodes
+        .values()
+        .filter(move |other| replicas.contains(&&other.region));
+    let others = state.nodes.values().chain(remote);
     let others = others.filter(move |other| other.id != node && !other.state.is_lost());
     others.map(|other| other.id)
 }
@@ -117,6 +130,7 @@ impl Reports {
             sent: Report::default(),
             sent_at: None,
             is_requested: false,
+            replicas: Vec::new(),
             received: BTreeMap::new(),
             reserved: BTreeMap::new(),
             ended: Default::default(),
@@ -351,7 +365,16 @@ impl Reports {
             ended: std::mem::take(&mut self.own.ended),
         };
         let is_old = self.sent_at.is_none_or(|at| at + REPEAT_INTERVAL <= now);
-        let is_due = std::mem::take(&mut self.is_requested) || is_old && report.total() > 0;
+        let replicas = state.regions.replicas(RoomHash::of(&room.name));
+        let has_new_replica = room.audience_nodes().contains(&self.node)
+            && replicas
+                .iter()
+                .any(|region| !self.replicas.contains(region));
+        self.replicas = replicas.into_iter().cloned().collect();
+        // A new replica gets two reports, because the first may overtake the room.
+        let is_due = std::mem::replace(&mut self.is_requested, has_new_replica)
+            || has_new_replica
+            || is_old && report.total() > 0;
         if report == self.sent && report.broadcasts == [0; 2] && !is_due {
             return None;
         }

@@ -1,5 +1,6 @@
 //! Unit and property tests of imports between regions.
 
+mod holders;
 mod services;
 
 use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
@@ -16,16 +17,16 @@ use super::*;
 use crate::fixture::regions::Site;
 use crate::nearest::nearest;
 
-fn export(site: &Site) -> Batch {
+fn export(site: &Site, to: &str) -> Batch {
     site.state
-        .export_since(&State::default())
+        .export_since(&State::default(), &to.into())
         .expect("has regions")
 }
 
 /// Imports region `from` into region `to`. Returns the number of log entries written.
 fn replicate(sites: &mut [Site], from: usize, to: usize) -> usize {
     let name = sites[from].name.clone();
-    let batch = export(&sites[from]);
+    let batch = export(&sites[from], sites[to].name.as_str());
     sites[to]
         .import(Instant::now(), &name, batch)
         .expect("is taken")
@@ -46,10 +47,29 @@ fn converge(sites: &mut [Site]) {
     assert!(has_converged, "the regions do not converge");
 }
 
+/// Returns three regions that get all of each other's rooms, as backup region and former backup region.
 fn three_regions() -> Vec<Site> {
     let mut sites = Site::cluster(3);
+    for site in &mut sites {
+        site.done(silence(site, &[]));
+    }
     converge(&mut sites);
     sites
+}
+
+/// Returns the report of one of [`three_regions`] that does not hear `silent`.
+fn silence(site: &Site, silent: &[&str]) -> Command {
+    let mut others = ["r0", "r1", "r2"]
+        .into_iter()
+        .map(Region::from)
+        .filter(|other| *other != site.name);
+    RegionCommand::Report(Report {
+        silent: silent.iter().copied().map(Region::from).collect(),
+        backup: others.next(),
+        former_backup: others.next(),
+        ..Report::default()
+    })
+    .into()
 }
 
 /// Returns three converged regions, with participant `a` of room `r` on node 1.
@@ -237,10 +257,7 @@ fn room_closed_by_other_regions_returns_after_a_partition_but_not_after_a_region
         converge(&mut sites);
         let old = sites[0].state.rooms[&RoomName::from("r")].sid.clone();
         for site in &mut sites[1..] {
-            site.done(RegionCommand::Report(Report {
-                silent: ["r0".into()].into(),
-                ..Report::default()
-            }));
+            site.done(silence(site, &["r0"]));
             site.done(RegionCommand::Evict("r0".into()));
             site.clock.0 += 3_600_000;
             site.done(Command::Expire);
@@ -275,7 +292,7 @@ fn mirror_retries_only_the_records_that_the_local_state_has_lost() {
     let name = sites[0].name.clone();
     let unchanged = sites[0]
         .state
-        .export_since(&sites[0].state)
+        .export_since(&sites[0].state, &"r1".into())
         .expect("has regions");
     let mut retry = |site: &mut Site| {
         now += RETRY_INTERVAL;
@@ -300,12 +317,7 @@ fn mirror_retries_only_the_records_that_the_local_state_has_lost() {
 #[test]
 fn deletion_is_remembered_for_a_day_only_if_a_region_may_have_missed_it() {
     let delete = || Command::DeleteRoom { room: "r".into() };
-    let silence = || {
-        Command::from(RegionCommand::Report(Report {
-            silent: ["r0".into()].into(),
-            ..Report::default()
-        }))
-    };
+    let silence = || silence(&Site::new(1), &["r0"]);
     for (commands, minutes) in [
         (vec![delete()], 10),
         (vec![silence(), delete()], 24 * 60),
@@ -329,11 +341,14 @@ fn region_rejects_an_export_that_skips_revisions_is_stale_or_is_from_the_wrong_r
     let mut sites = regions_with_participant();
     let now = Instant::now();
     let name = sites[0].name.clone();
-    let old = export(&sites[0]);
+    let old = export(&sites[0], "r1");
     sites[0].done(join("r", "b", 1));
     let between = sites[0].state.clone();
     sites[0].done(join("r", "c", 1));
-    let gap = sites[0].state.export_since(&between).expect("has regions");
+    let gap = sites[0]
+        .state
+        .export_since(&between, &"r1".into())
+        .expect("has regions");
     assert!(matches!(
         sites[1].import(now, &name, gap),
         Err(BatchError::Gap { .. })
@@ -344,13 +359,13 @@ fn region_rejects_an_export_that_skips_revisions_is_stale_or_is_from_the_wrong_r
         sites[1].import(now, &name, old),
         Err(BatchError::Behind { .. })
     ));
-    let mut other = export(&sites[0]);
+    let mut other = export(&sites[0], "r1");
     other.bootstrap.term = 0;
     assert!(matches!(
         sites[1].import(now, &name, other),
         Err(BatchError::OtherGroup(_))
     ));
-    assert_eq!(sites[1].shared_view(), sites[0].shared_view());
+    assert_eq!(sites[1].shared_view("r"), sites[0].shared_view("r"));
 }
 
 #[test]
@@ -529,6 +544,8 @@ fn apply_step(sites: &mut [Site], step: usize, (at, what, choice): (usize, u8, u
 #[test]
 fn participant_of_a_newer_room_survives_the_import_of_an_older_rooms_deletion() {
     let mut sites = three_regions();
+    sites.iter_mut().for_each(|site| site.hold("r"));
+    converge(&mut sites);
     // Region 1 deletes the room while regions 0 and 2 create it. A client of region 2 then rejoins in 0.
     let steps = [
         (1, 0, 0),
@@ -572,32 +589,27 @@ proptest! {
             site.done(Command::Expire);
         }
         converge(&mut sites);
-        prop_assert_eq!(sites[0].shared_view(), sites[1].shared_view());
-        prop_assert_eq!(sites[0].shared_view(), sites[2].shared_view());
+        prop_assert_eq!(sites[0].shared_view("r"), sites[1].shared_view("r"));
+        prop_assert_eq!(sites[0].shared_view("r"), sites[2].shared_view("r"));
     }
 
     #[test]
     fn incremental_region_exports_yield_the_same_records_as_a_full_export(steps in steps()) {
         let mut sites = three_regions();
         let mut sent = State::default();
-        let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0]).bootstrap);
+        let mut mirror = Mirror::new(sites[0].name.clone(), export(&sites[0], "r1").bootstrap);
         for (number, step) in steps.into_iter().enumerate() {
             apply_step(&mut sites, number, step);
-            let batch = sites[0].state.export_since(&sent).expect("has regions");
+            if step.2 < 4 {
+                sites[step.0].done(holders::backup((step.0 + 1 + step.2 % 2) % 3));
+            }
+            let batch = sites[0].state.export_since(&sent, &"r1".into()).expect("has regions");
             sent = sites[0].state.clone();
             prop_assert_eq!(mirror.take(Instant::now(), batch, &State::default()), Ok(()));
-            let whole = export(&sites[0]).records.into_iter().map(|record| (record.key(), record));
+            let whole = export(&sites[0], "r1").records.into_iter().map(|record| (record.key(), record));
             prop_assert_eq!(&mirror.records, &whole.collect());
         }
     }
 
-    #[test]
-    fn region_failure_reassigns_max_participants_checks_only_if_that_region_performed_them(room in "[a-z]{1,8}", lost in 1..5_u8) {
-        let mut site = Site::cluster(5).swap_remove(0);
-        let room = room.into();
-        let lost = format!("r{lost}");
-        let before = site.state.home_region(&room).cloned().expect("one serves");
-        site.done(status(&lost, 1, RegionStatus::Lost));
-        prop_assert_eq!(site.state.home_region(&room) == Some(&before), before.as_str() != lost);
-    }
+
 }

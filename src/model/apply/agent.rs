@@ -17,7 +17,6 @@ use crate::id::{DispatchId, JobId, Region, RoomName, UnixMillis, Version, Worker
 use crate::limit;
 use crate::map::{Map, changes};
 use crate::participant::LeaveReason;
-use crate::region::RegionStatus;
 use crate::room::{Room, RoomSetup};
 
 /// Workers without an agent name are dispatched to new rooms automatically. New rooms still get
@@ -48,17 +47,6 @@ impl State {
                 }
                 if !self.is_connected(worker) {
                     return Err(Rejection::NodeNotFound);
-                }
-                // The first unnamed worker also serves the participants of existing rooms.
-                if pool.agent_name.is_empty()
-                    && pool.kind != JobKind::Room
-                    && !self.has_unnamed_workers(context.at)
-                {
-                    for room in self.rooms.clone().values() {
-                        if room.services.dispatches.is_empty() {
-                            self.add_unnamed_dispatch(context, &room.name);
-                        }
-                    }
                 }
                 self.put_worker(context, id, Some(Arc::new(worker.clone())));
             }
@@ -362,6 +350,20 @@ impl State {
         id: &WorkerId,
         new: Option<Arc<Worker>>,
     ) -> bool {
+        // The first unnamed worker also serves the participants of existing rooms.
+        if new
+            .as_ref()
+            .is_some_and(|new| new.pool.agent_name.is_empty() && new.pool.kind != JobKind::Room)
+            && !self.has_unnamed_workers(context.at)
+        {
+            for room in self.rooms.clone().values() {
+                if room.services.dispatches.is_empty()
+                    && self.home_region(&room.name) == self.regions.own_name()
+                {
+                    self.add_unnamed_dispatch(context, &room.name);
+                }
+            }
+        }
         let agents = &mut self.agents;
         if let Some(new) = &new {
             match agents.pools.get(&new.pool) {
@@ -399,13 +401,8 @@ impl State {
             let is_own = self.nodes.contains_key(&node.id);
             node.boot == worker.boot
                 && !node.state.is_lost()
-                && (is_own || self.serves(&node.region))
+                && (is_own || self.regions.serves(&node.region))
         })
-    }
-
-    pub(super) fn serves(&self, region: &Region) -> bool {
-        self.region(region)
-            .is_ok_and(|record| record.status == RegionStatus::Serving)
     }
 
     /// Stores or removes a dispatch imported from another region. If two regions schedule the same
@@ -533,7 +530,9 @@ impl State {
             for (id, dispatch) in &room.services.dispatches {
                 let mut dispatch = dispatch.clone();
                 if let Some(owner) = dispatch.imported_from.take() {
-                    if self.serves(&owner) || self.home_region(&name) != self.regions.own_name() {
+                    if self.regions.serves(&owner)
+                        || self.home_region(&name) != self.regions.own_name()
+                    {
                         continue;
                     }
                     dispatch.term = dispatch.term.saturating_add(1);

@@ -15,6 +15,7 @@ use super::{Context, State, done};
 use crate::command::{Command, Join, Rejection, Reply};
 use crate::data_track::DataTrackChange;
 use crate::event::RoomEvent;
+use crate::holders::RevocationKey;
 use crate::id::{Epoch, Identity, NodeId, Region, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{Participant, ParticipantState};
@@ -113,7 +114,7 @@ impl State {
 
     fn viewers_removed_until(&self, room: &RoomName, identity: &Identity) -> Option<UnixMillis> {
         self.revocations
-            .get(&(room.clone(), identity.clone()))?
+            .get(&RevocationKey::of(room, identity))?
             .viewers_until
     }
 
@@ -135,7 +136,7 @@ impl State {
             until: context.at.after(limit::VIEWER_REMOVAL_MS),
             viewers_until: Some(joined_until),
         };
-        self.revoke(room, identity, removal);
+        self.revoke(RevocationKey::of(room, identity), removal);
         Ok(done(self.room(room)?.version))
     }
 

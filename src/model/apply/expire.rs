@@ -31,7 +31,8 @@ impl State {
                 Due::Dispatch(room, _) => _ = context.to_schedule.insert(room),
                 Due::Entry(key) => self.end_entry(&key),
                 Due::Tombstone(subject) => self.end_tombstone(&subject),
-                Due::Revocation(room, identity) => self.end_revocation(&room, &identity),
+                Due::Revocation(key) => self.end_revocation(key),
+                Due::Hold(room) => context.expired_holds.push(room),
             }
         }
         // Skip rooms that the loop above has closed. A room can expire while agents are still in

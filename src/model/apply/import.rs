@@ -13,6 +13,7 @@ use crate::cluster::Node;
 use crate::command::Rejection;
 use crate::event::{Event, RoomEvent};
 use crate::export::{Key, Record, RoomHeader};
+use crate::holders::{IdentityHash, RevocationKey, RoomHash};
 use crate::id::{Identity, NodeId, Region, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, Presence};
@@ -101,11 +102,13 @@ impl State {
             Record::Tombstone(subject, tombstone) => {
                 self.import_tombstone(context, subject, *tombstone)
             }
-            Record::Revocation(room, identity, revocation) => {
-                self.import_revocation(context, (room, identity), *revocation)
+            Record::Revocation(key, revocation) => {
+                self.import_revocation(context, *key, *revocation)
             }
+            Record::Index(room, since) => self.put_index(from, *room, Some(*since)),
             Record::Room(header) => {
-                let is_merged = self.import_room(context, header);
+                let is_merged = self.import_room(context, from, header)
+                    | self.add_source(context, from, header);
                 let is_deleted = self.deleted_up_to(&header.name) >= Some(header.created_at);
                 let nodes = if is_deleted {
                     None
@@ -170,7 +173,11 @@ impl State {
                 }
                 is_change
             }
-            Key::Room(name) => self.import_audience_nodes(context, name, from, &BTreeSet::new()),
+            Key::Room(name) => {
+                self.import_audience_nodes(context, name, from, &BTreeSet::new())
+                    | self.remove_source(name, from)
+            }
+            Key::Index(room) => self.put_index(from, *room, None),
             // Keep these kinds of record when the other region stops exporting them, because they
             // expire by themselves or are permanent.
             Key::Region(_)
@@ -279,10 +286,10 @@ impl State {
     fn import_revocation(
         &mut self,
         context: &mut Context<'_>,
-        (room, identity): (&RoomName, &Identity),
+        key: RevocationKey,
         revocation: Revocation,
     ) -> bool {
-        let is_change = match self.revocations.get(&(room.clone(), identity.clone())) {
+        let is_change = match self.revocations.get(&key) {
             Some(known) => {
                 known.before < revocation.before || known.viewers_until < revocation.viewers_until
             }
@@ -295,22 +302,28 @@ impl State {
         if !is_change || revocation.until <= context.at {
             return false;
         }
-        self.revoke(room, identity, revocation);
-        let present = self.present(room, identity);
-        // A viewer may have been promoted here after another region removed it.
-        let was_removed =
-            |one: &Participant| one.presence.shard.is_some() && self.has_removed(room, one);
-        if present.is_ok_and(|(_, one)| one.token_issued_at < revocation.before || was_removed(one))
-        {
-            self.remove_participant(context, room, identity, LeaveReason::ParticipantRemoved);
-        }
-        let Some(present) = self.rooms.get(room).cloned() else {
+        self.revoke(key, revocation);
+        let Some(room) = self.held_room(key.room).cloned() else {
             return true;
         };
-        for one in present.owned_by(identity) {
-            if one.token_issued_at < revocation.before {
-                let reason = LeaveReason::ParticipantRemoved;
-                self.remove_participant(context, room, &one.identity, reason);
+        let name = &room.name;
+        for one in room.participants.values() {
+            let is_named = one
+                .identities()
+                .any(|identity| IdentityHash::of(name, identity) == key.identity);
+            // A viewer may have been promoted here after another region removed it.
+            let was_removed = || one.presence.shard.is_some() && self.has_removed(name, one);
+            // The removal of an owner has already ended its publish-only participants.
+            if is_named
+                && (one.token_issued_at < revocation.before || was_removed())
+                && self.present(name, &one.identity).is_ok()
+            {
+                self.remove_participant(
+                    context,
+                    name,
+                    &one.identity,
+                    LeaveReason::ParticipantRemoved,
+                );
             }
         }
         true
@@ -328,25 +341,41 @@ impl State {
         edit.finish(context);
     }
 
-    fn import_room(&mut self, context: &mut Context<'_>, header: &RoomHeader) -> bool {
+    fn import_room(
+        &mut self,
+        context: &mut Context<'_>,
+        from: &Region,
+        header: &RoomHeader,
+    ) -> bool {
         let name = &header.name;
         if self.deleted_up_to(name) >= Some(header.created_at) {
             return false;
         }
         let is_alive = header.is_occupied || header.close_at > Some(context.at);
+        // A recovering region may still export a room that has closed. Do not merge it into a newer room of the
+        // same name.
+        let ended = self
+            .regions
+            .tombstones
+            .get(&Subject::EmptyRoom(name.clone()).into_key());
+        let is_open = header.close_at.is_none()
+            && ended.is_none_or(|ended| header.created_at > ended.created_at);
+        // A new holder needs the creator's dispatches at once, even if all clients are in third regions.
+        let is_requested = || {
+            let mut newer = self
+                .regions
+                .holders(RoomHash::of(name))
+                .into_iter()
+                .skip_while(|holder| *holder != from);
+            newer.any(|holder| Some(holder) == self.regions.own_name())
+        };
         match self.rooms.get(name).cloned() {
-            Some(room) => {
-                // A recovering region may still export a room that has closed. Do not merge it into
-                // a newer room of the same name.
-                let ended = self
-                    .regions
-                    .tombstones
-                    .get(&Subject::EmptyRoom(name.clone()));
-                let has_ended = ended.is_some_and(|ended| header.created_at <= ended.created_at);
-                (is_alive || header.close_at.is_none() && !has_ended)
-                    && self.merge_room(context, &room, header)
+            Some(room) => (is_alive || is_open) && self.merge_room(context, &room, header),
+            None if !(is_alive || is_open && is_requested())
+                || self.rooms.len() >= limit::ROOMS_MAX =>
+            {
+                false
             }
-            None if !is_alive || self.rooms.len() >= limit::ROOMS_MAX => false,
             None => {
                 let sid = header.sid.clone();
                 let options = header.options.clone();

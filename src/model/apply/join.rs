@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::{Context, State};
 use crate::agent::JOB_ATTRIBUTE;
 use crate::command::{Join, Outcome, Rejection, Reply};
+use crate::holders::RoomHash;
 use crate::id::{Epoch, JobId, NodeId, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
@@ -36,6 +37,13 @@ impl State {
                     return Err(Rejection::AudienceOnly);
                 }
                 check_capacity(room, join)?;
+            }
+            // The proposer had not seen the index record. It must import the room, and try again.
+            (None, Some(_))
+                if self.is_held_elsewhere(&join.room)
+                    && !self.regions.holds.contains_key(&RoomHash::of(&join.room)) =>
+            {
+                return Err(Rejection::RoomNotFound);
             }
             (None, Some(create)) => {
                 self.check_new_room(&join.room, create)?;

@@ -7,6 +7,7 @@ use super::{Context, State, done};
 use crate::command::{Outcome, ParticipantUpdate, Rejection, Reply};
 use crate::deadline::Due;
 use crate::event::RoomEvent;
+use crate::holders::RevocationKey;
 use crate::id::{Epoch, Identity, ParticipantSid, RoomName, TrackSid, UnixMillis, Version};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, ParticipantState};
@@ -100,8 +101,7 @@ impl State {
         if let Some(before) = leave.revoke_before {
             let until = context.at.after(limit::REVOCATION_MS);
             self.revoke(
-                room,
-                identity,
+                RevocationKey::of(room, identity),
                 Revocation {
                     before,
                     until,
@@ -205,16 +205,15 @@ impl State {
     }
 
     /// Removes a token revocation and its expiry deadline.
-    pub(super) fn end_revocation(&mut self, room: &RoomName, identity: &Identity) {
-        let removed = self.revocations.remove(&(room.clone(), identity.clone()));
+    pub(super) fn end_revocation(&mut self, key: RevocationKey) {
+        let removed = self.revocations.remove(&key);
         if let Some(revocation) = removed {
-            let due = Due::Revocation(room.clone(), identity.clone());
+            let due = Due::Revocation(key);
             self.deadlines.change(due, Some(revocation.until), None);
         }
     }
 
-    pub(super) fn revoke(&mut self, room: &RoomName, identity: &Identity, revocation: Revocation) {
-        let key = (room.clone(), identity.clone());
+    pub(super) fn revoke(&mut self, key: RevocationKey, revocation: Revocation) {
         let earlier = self.revocations.get(&key).copied();
         if earlier.is_none() && self.revocations.len() >= limit::REVOCATIONS_MAX {
             self.end_first_revocation();
@@ -224,7 +223,7 @@ impl State {
             until: earlier.until.max(revocation.until),
             viewers_until: earlier.viewers_until.max(revocation.viewers_until),
         });
-        let due = Due::Revocation(room.clone(), identity.clone());
+        let due = Due::Revocation(key);
         self.deadlines.change(
             due,
             earlier.map(|earlier| earlier.until),
@@ -238,9 +237,9 @@ impl State {
             .revocations
             .iter()
             .min_by_key(|(_, revocation)| revocation.until)
-            .map(|(key, _)| key.clone());
-        if let Some((room, identity)) = first {
-            self.end_revocation(&room, &identity);
+            .map(|(key, _)| *key);
+        if let Some(key) = first {
+            self.end_revocation(key);
         }
     }
 }

@@ -86,6 +86,11 @@ impl State {
             }
             RegionCommand::Import(import) => self.import(context, import)?,
             RegionCommand::Evict(region) => self.evict(context, region),
+            // `update_holds` records the hold.
+            RegionCommand::Hold { room, .. } => {
+                limit::check_name("bytes of a room's name", room.as_str())?;
+                limit::check("rooms", self.regions.holds.len() + 1, limit::ROOMS_MAX)?;
+            }
             RegionCommand::ReserveSeat {
                 room,
                 identity,
@@ -330,17 +335,7 @@ impl State {
         let Some(own) = self.regions.own_name().cloned() else {
             return self.record_missed_removals(at, events);
         };
-        let began_here = match command {
-            Command::Region(command) => matches!(
-                **command,
-                RegionCommand::Add { .. } | RegionCommand::SetStatus { .. }
-            ),
-            Command::Expire | Command::Noop | Command::Webhook(_) => !events.is_empty(),
-            _ => true,
-        };
-        if began_here {
-            self.regions.changed = self.revision;
-        }
+
         for event in events {
             let Event::Room { room, change, .. } = event else {
                 continue;
@@ -407,7 +402,7 @@ impl State {
             sid,
             term: None,
         };
-        let reason = self.regions.tombstones.get(&subject)?.reason;
+        let reason = self.regions.tombstones.get(&subject.into_key())?.reason;
         reason.is_removal().then_some(reason)
     }
 
@@ -460,7 +455,7 @@ impl State {
     /// Keeps the recent deletions for a region that has become silent, and may have missed them.
     fn extend_room_tombstones(&mut self, at: UnixMillis) {
         let until = expiry(at, limit::OUTAGE_TOMBSTONE_MS);
-        for (subject, tombstone) in &self.regions.tombstones.clone() {
+        for ((_, subject), tombstone) in &self.regions.tombstones.clone() {
             if matches!(subject, Subject::Room(_))
                 && tombstone.until <= expiry(at, 2 * limit::TOMBSTONE_MS)
             {
@@ -512,20 +507,24 @@ impl State {
             .into_iter()
             .map(|term| session_of(room, participant, term));
         subjects
-            .filter_map(|subject| self.regions.tombstones.get(&subject))
+            .filter_map(|subject| self.regions.tombstones.get(&subject.into_key()))
             .any(|tombstone| participant.presence.rejoins <= tombstone.rejoins)
     }
 
     /// Returns the creation time of the newest deleted room with this name.
     #[must_use]
     pub fn deleted_up_to(&self, room: &RoomName) -> Option<UnixMillis> {
-        let tombstone = self.regions.tombstones.get(&Subject::Room(room.clone()))?;
+        let tombstone = self
+            .regions
+            .tombstones
+            .get(&Subject::Room(room.clone()).into_key())?;
         Some(tombstone.created_at)
     }
 
     /// Stores a tombstone. Returns false if an equal or newer one exists.
     pub(super) fn put_tombstone(&mut self, subject: &Subject, tombstone: Tombstone) -> bool {
-        let known = self.regions.tombstones.get(subject);
+        let key = subject.clone().into_key();
+        let known = self.regions.tombstones.get(&key);
         if known.is_some_and(|known| {
             (known.created_at, known.rejoins) >= (tombstone.created_at, tombstone.rejoins)
         }) {
@@ -534,12 +533,12 @@ impl State {
         self.end_tombstone(subject);
         self.deadlines
             .change(Due::Tombstone(subject.clone()), None, Some(tombstone.until));
-        self.regions.tombstones.insert(subject.clone(), tombstone);
+        self.regions.tombstones.insert(key, tombstone);
         true
     }
 
     pub(super) fn end_tombstone(&mut self, subject: &Subject) {
-        if let Some(tombstone) = self.regions.tombstones.remove(subject) {
+        if let Some(tombstone) = self.regions.tombstones.remove(&subject.clone().into_key()) {
             self.deadlines
                 .change(Due::Tombstone(subject.clone()), Some(tombstone.until), None);
         }

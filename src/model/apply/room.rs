@@ -116,6 +116,7 @@ impl State {
         let version = edit.finish(context);
         if let Some(room) = self.rooms.remove(name) {
             self.served.change(name, &shares(&room), &[]);
+            self.regions.sources.remove(name);
             self.end_dispatches(context, &room);
             context.events.push(Event::Room {
                 room: name.clone(),

@@ -117,7 +117,7 @@ impl State {
         room: &RoomName,
         change: &RoomEvent,
     ) -> Vec<Notice> {
-        // Some events occur independently in every region. To avoid duplicates, only the region
+        // Some events occur independently in each replica of the room. To avoid duplicates, only the region
         // that `home_region` selects queues them.
         let is_home = || {
             self.home_region(room).is_none_or(|home| {
@@ -158,7 +158,9 @@ impl State {
             } => {
                 let is_evicted = matches!(command, Command::Region(command) if matches!(**command, RegionCommand::Evict(_)));
                 let is_ours = one.presence.imported_from.as_ref().is_none_or(|from| {
-                    !self.serves(from) && (is_evicted || self.regions.is_silent(from)) && is_home()
+                    !self.regions.serves(from)
+                        && (is_evicted || self.regions.is_silent(from))
+                        && is_home()
                 });
                 if !is_ours {
                     Vec::new()

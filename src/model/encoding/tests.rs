@@ -222,6 +222,8 @@ fn region_commands() -> Vec<Command> {
         networks: vec!["192.0.2.0/24".to_owned()],
         round_trips_ms: [(far.clone(), 80)].into(),
         silent: [far.clone()].into(),
+        backup: Some(far.clone()),
+        ..Report::default()
     };
     let about_regions = [
         RegionCommand::Add {
@@ -412,7 +414,7 @@ fn encoded_raft_snapshot_matches_its_fixture() {
 #[test]
 fn encoded_region_export_matches_its_fixture() {
     let batch = state()
-        .export_since(&State::default())
+        .export_since(&State::default(), &"far".into())
         .expect("has regions");
     let stored = check_fixture("batch.bin", &encode_batch(&batch));
     assert_eq!(decode_batch(&stored), Ok(batch));

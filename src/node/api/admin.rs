@@ -84,6 +84,8 @@ pub type StatsFuture = Pin<Box<dyn Future<Output = Vec<Stats>> + Send>>;
 /// The node's components that the admin service uses.
 #[derive(Clone)]
 pub struct AdminContext {
+    /// The value of `cluster.backup_regions`.
+    pub backup_regions: Vec<flotilla_model::id::Region>,
     /// This node's id.
     pub node: NodeId,
     /// The region's Raft group.

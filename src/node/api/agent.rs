@@ -307,9 +307,11 @@ impl WorkerTask {
                 self.reports.spawn(async move {
                     match propose(&shared, command.clone()).await {
                         Ok(()) => Ok(applied),
-                        Err(ProposeError::Rejected(_)) => {
-                            Ok(agent::reply_to_rejected(&shared.group.state(), &command))
-                        }
+                        Err(ProposeError::Rejected(rejection)) => Ok(agent::reply_to_rejected(
+                            &shared.group.state(),
+                            &command,
+                            &rejection,
+                        )),
                         Err(error) => Err(error),
                     }
                 });
@@ -375,10 +377,25 @@ async fn propose(shared: &Shared, command: AgentCommand) -> Result<(), ProposeEr
                 .await
                 .map(drop)
         };
+        let is_unknown = is_claim
+            && matches!(
+                result,
+                Err(ProposeError::Rejected(Rejection::DispatchNotFound))
+            );
+        let result = if is_unknown {
+            shared
+                .sessions
+                .remote
+                .claim_unknown_job(request, &command)
+                .await
+                .map_err(ProposeError::from)
+        } else {
+            result
+        };
         match result {
             // Retry: the job's region may not have replicated the worker's registration yet.
             Err(ProposeError::Rejected(Rejection::StaleSession))
-                if is_remote && is_claim && began.elapsed() < WORKER_TIMEOUT =>
+                if (is_remote || is_unknown) && is_claim && began.elapsed() < WORKER_TIMEOUT =>
             {
                 request = new_request()
             }

@@ -10,6 +10,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{NodeId, RoomName, UnixMillis};
 use flotilla_model::room::Room;
 use flotilla_signal::token::{self, Claims, VideoGrant};
@@ -141,6 +142,18 @@ struct ClusterQuery {
 async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQuery>) -> Response {
     let status = shared.group.status();
     let state = shared.group.state();
+    // The page asks any node about all nodes, and about its room.
+    state
+        .regions
+        .nodes
+        .keys()
+        .for_each(|node| shared.mesh.use_link(*node));
+    if let Some(room) = query.room.as_deref().map(RoomName::from)
+        && !state.regions.other_holders(RoomHash::of(&room)).is_empty()
+    {
+        let remote = shared.sessions.remote.clone();
+        tokio::spawn(async move { remote.hold(&room, false).await });
+    }
     let mode = if shared.config.demo_kill {
         "demo"
     } else {

@@ -40,7 +40,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for the client's last bytes, such as a `Leave`, after the other direction has ended.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// Marks a request that another node has passed on. Such a request is not passed on again.
+/// What a request needs beyond the usual timeouts.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ExtraTime {
+    /// The round trip to a node in another region. A new connection takes three.
+    pub(super) round_trip: Duration,
+    /// How long the request itself may wait, as in `PerformRpc`.
+    pub(super) wait: Duration,
+}
+
+/// Marks a request that another node has passed on. It is passed on again only from another region to the
+/// room's node in this one.
 #[derive(Clone, Copy)]
 pub(super) struct Forwarded;
 
@@ -126,7 +136,10 @@ impl Forwarding {
     }
 
     /// Sends a copy of `request`, with `body`, to `node`. If that node accepts a WebSocket, this
-    /// node forwards it until either end closes.
+    /// node forwards it until either end closes. The request may have an [`ExtraTime`] extension.
+    ///
+    /// # Errors
+    /// [`crate::mesh::Unreachable`] means that the request was not sent.
     pub(super) async fn send(
         &self,
         node: NodeId,
@@ -134,6 +147,7 @@ impl Forwarding {
         body: Body,
     ) -> anyhow::Result<Response> {
         let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
+        let extra: ExtraTime = request.extensions.get().copied().unwrap_or_default();
         let open = async |channel| {
             ForwardingClient::new(channel)
                 .http(ReceiverStream::new(outgoing))
@@ -141,7 +155,12 @@ impl Forwarding {
         };
         let incoming = self
             .mesh
-            .call(node, Lane::Clients, OPEN_TIMEOUT, open)
+            .call(
+                node,
+                Lane::Clients,
+                OPEN_TIMEOUT + 3 * extra.round_trip,
+                open,
+            )
             .await?;
         let stream = byte_stream(incoming, chunks, |chunk| chunk, CLIENT_WINDOW);
         let (mut sender, connection) =
@@ -153,7 +172,8 @@ impl Forwarding {
         *copy.headers_mut() = request.headers.clone();
         copy.headers_mut()
             .insert(Forwarded::HEADER, self.mesh.own_id().0.into());
-        let mut response = timeout(RESPONSE_TIMEOUT, sender.send_request(copy)).await??;
+        let mut response =
+            timeout(RESPONSE_TIMEOUT + extra.wait, sender.send_request(copy)).await??;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let client = request.extensions.remove().context("no upgrade")?;
             tokio::spawn(

@@ -23,7 +23,7 @@ use crate::clock::wait_until;
 use crate::session::Sessions;
 
 /// The status with which a node tells the forwarding node to try the next one (RFC 9110 §15.5.20).
-const DECLINED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
+pub(super) const DECLINED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 /// How long a resume waits for a node without a lease to hear from a majority. It delays each resume in
 /// a minority, during which the client has no media.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(150);
@@ -39,13 +39,22 @@ pub(super) async fn place(
     let is_v1 = parts.uri.path().starts_with("/rtc/v1");
     let endpoint = if is_v1 { Endpoint::V1 } else { Endpoint::V0 };
     // The endpoint itself refuses an invalid request.
-    if shared.group.state().nodes.len() > 1
+    if shared.group.state().all_nodes().nth(1).is_some()
         && let Ok(connect) = rtc::parse(&shared, endpoint, parts.uri.query(), &parts.headers)
-        && let Some(response) = shared
-            .serve_elsewhere(&connect, &mut parts, Bytes::new())
-            .await
     {
-        return response;
+        if let Some(response) = shared
+            .serve_in_other_region(&connect, &mut parts, &Bytes::new())
+            .await
+        {
+            return response;
+        }
+        if shared.group.state().nodes.len() > 1
+            && let Some(response) = shared
+                .serve_elsewhere(&connect, &mut parts, Bytes::new())
+                .await
+        {
+            return response;
+        }
     }
     next.run(Request::from_parts(parts, body)).await
 }
@@ -111,7 +120,7 @@ impl Shared {
     ) -> Option<Response> {
         self.confirm_room(connect).await;
         let fullness = self.fullness(connect);
-        if request.extensions.get::<Forwarded>().is_some() {
+        if request.extensions.get::<Forwarded>().is_some() && !self.is_from_other_region(request) {
             let shards = &self.sessions.shards;
             let can_serve = self.is_open()
                 && shards.lease().holds(Instant::now())

@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::{Path, RawQuery, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::{Identity, RequestId};
+use flotilla_model::id::{Identity, RequestId, RoomName};
 use flotilla_model::room::Room;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
 use flotilla_signal::api::{
-    ApiError, ApiRequest, Call, Code, Format, Method, Query, SendData, States,
+    ApiError, ApiRequest, Call, Code, Format, Method, Query, Scope, SendData, States,
 };
 use flotilla_signal::convert::participant_info;
 use flotilla_signal::id_source::IdSource;
@@ -26,6 +27,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
+use super::forward::Forwarded;
+use super::holders::CallKind;
 use super::{Shared, bearer, header_text};
 use crate::audience::service::ViewerList;
 use crate::executor::Durability;
@@ -50,7 +53,7 @@ async fn call(
     State(shared): State<Arc<Shared>>,
     Path(path): Path<String>,
     RawQuery(query): RawQuery,
-    mut headers: HeaderMap,
+    mut head: Parts,
     body: Body,
 ) -> Response {
     // As in LiveKit, a request without an `Authorization` header may have its token in the query.
@@ -58,7 +61,7 @@ async fn call(
     if let Some(token) = pairs.find_map(|pair| pair.strip_prefix("access_token="))
         && let Ok(token) = HeaderValue::from_str(token)
     {
-        headers.entry(header::AUTHORIZATION).or_insert(token);
+        head.headers.entry(header::AUTHORIZATION).or_insert(token);
     }
     let started = Instant::now();
     let mut parts = path.split('/').filter(|part| !part.is_empty());
@@ -68,11 +71,15 @@ async fn call(
         Ok(method) => (method.service, method.name),
         Err(_) => ("RoomService", "other"),
     };
-    let result = answer(&shared, method, &headers, body).await;
-    let (status, code) = match &result {
-        Ok(_) => ("success", 200),
-        Err(error) => ("failure", error.status()),
-    };
+    let result = answer(&shared, method, &mut head, body).await;
+    let response = result
+        .unwrap_or_else(|error| respond(error.status(), "application/json", error.body().into()));
+    // The node that the caller has reached counts the call.
+    if head.extensions.get::<Forwarded>().is_some() {
+        return response;
+    }
+    let code = response.status().as_u16();
+    let status = if code == 200 { "success" } else { "failure" };
     shared
         .metrics
         .twirp_requests
@@ -83,10 +90,7 @@ async fn call(
         .twirp_latency
         .with_label_values(&[name, label, status])
         .observe(started.elapsed().as_secs_f64() * 1000.0);
-    match result {
-        Ok((format, body)) => respond(200, format.content_type(), body),
-        Err(error) => respond(error.status(), "application/json", error.body().into()),
-    }
+    response
 }
 
 fn respond(status: u16, content_type: &'static str, body: Body) -> Response {
@@ -98,9 +102,10 @@ fn respond(status: u16, content_type: &'static str, body: Body) -> Response {
 async fn answer(
     shared: &Shared,
     method: Result<Method, ApiError>,
-    headers: &HeaderMap,
+    head: &mut Parts,
     body: Body,
-) -> Result<(Format, Body), ApiError> {
+) -> Result<Response, ApiError> {
+    let headers = &head.headers;
     // Authenticate before reading the body.
     let (method, format, claims) = match admit(shared, method, headers).await {
         Ok(admitted) => admitted,
@@ -116,6 +121,7 @@ async fn answer(
         };
         ApiError::new(code, error.to_string())
     })?;
+    let body = Bytes::from(body);
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
     let request_id = request_id(headers, &claims, method.name);
@@ -133,8 +139,32 @@ async fn answer(
             .with_rooms(|rooms, _| rooms.viewer_counts()),
     };
     let call = method.parse(&request, &mut IdSource::new(seed))?;
-    let id = request_id.unwrap_or_else(new_request);
-    let body = match call {
+    if let Scope::Room(room) = call.scope()
+        && let Some(response) = shared
+            .call_in_other_region(&room, CallKind::of(&call), head, &body)
+            .await?
+    {
+        return Ok(response);
+    }
+    Ok(respond(
+        200,
+        format.content_type(),
+        run(shared, call, &request, head, &body).await?,
+    ))
+}
+
+/// Executes a call in this region, and returns the body of its response.
+async fn run(
+    shared: &Shared,
+    call: Call,
+    request: &ApiRequest<'_>,
+    head: &Parts,
+    body: &Bytes,
+) -> Result<Body, ApiError> {
+    let headers = &head.headers;
+    let scope = call.scope();
+    let id = request.request_id.unwrap_or_else(new_request);
+    let response = match call {
         Call::Propose { command, answer } => {
             #[cfg(feature = "planted-bugs")]
             let command = without_revocation(command);
@@ -154,7 +184,11 @@ async fn answer(
             body
         }
         Call::FromState(command, responder) => {
-            let before = read(shared).await?;
+            let before = match &scope {
+                Scope::Room(room) => read(shared, room).await?,
+                _ if head.extensions.get::<Forwarded>().is_some() => shared.read_or_local().await,
+                _ => shared.sessions.remote.read().await.map_err(unavailable)?,
+            };
             if let Some(command) = command {
                 execute(shared, headers, id, command)
                     .await?
@@ -164,20 +198,37 @@ async fn answer(
                 before: &before,
                 after: &shared.group.state(),
             };
-            responder.finish(&request, states)?
+            let own = responder.finish(request, states)?;
+            if scope == Scope::Ingresses {
+                shared
+                    .complete_ingresses(own, request.format, head, body)
+                    .await?
+            } else {
+                own
+            }
         }
         Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
-        Call::Read(query) => return Ok((format, run_query(shared, &query).await?)),
+        Call::Read(query) => match &scope {
+            Scope::Rooms(names) => {
+                shared
+                    .list_rooms((&query, names), request.format, head, body)
+                    .await?
+            }
+            _ => return run_query(shared, &query).await,
+        },
         Call::Send(send) => send_data(shared, &send).await?,
     };
-    Ok((format, body.into()))
+    Ok(response.into())
 }
 
 /// Runs a read-only request. The viewers of a room come from its audience nodes.
 async fn run_query(shared: &Shared, query: &Query) -> Result<Body, ApiError> {
-    let state = read(shared).await?;
-    let audience = &shared.sessions.audience;
     let subject = query.subject();
+    let state = match subject {
+        Some((room, _)) => read(shared, room).await?,
+        None => shared.group.read().await.map_err(unavailable)?,
+    };
+    let audience = &shared.sessions.audience;
     let room = subject.and_then(|(name, _)| state.rooms.get(name));
     let room = room.filter(|room| !room.audience_nodes().is_empty());
     match room.zip(subject) {
@@ -299,10 +350,18 @@ fn durability(shared: &Shared, headers: &HeaderMap) -> Result<Durability, ApiErr
     }
 }
 
-/// Returns the state after a linearizable read.
-async fn read(shared: &Shared) -> Result<Arc<flotilla_model::State>, ApiError> {
-    let state = shared.sessions.executor.read().await;
-    state.map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))
+/// Returns the state after a linearizable read of `room`.
+async fn read(shared: &Shared, room: &RoomName) -> Result<Arc<flotilla_model::State>, ApiError> {
+    shared
+        .sessions
+        .remote
+        .read_room(room)
+        .await
+        .map_err(unavailable)
+}
+
+fn unavailable(error: impl ToString) -> ApiError {
+    ApiError::new(Code::Unavailable, error.to_string())
 }
 
 /// Executes a command. The outer error refuses the request, and the inner one is the command's.
@@ -322,7 +381,7 @@ async fn execute(
 
 async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError> {
     // Use a linearizable read, so that every participant that joined before this API call is found.
-    let state = read(shared).await?;
+    let state = read(shared, &send.room).await?;
     let Some(room) = state.rooms.get(&send.room) else {
         return Err(ApiError::new(
             Code::NotFound,
@@ -361,7 +420,7 @@ async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
             .and_then(|room| room.participants.get(&rpc.callee))
             .is_none_or(|one| one.is_forwarded())
     };
-    let state = read(shared).await?;
+    let state = read(shared, &rpc.room).await?;
     let is_viewer = is_absent(&state);
     if is_viewer {
         let room = state.rooms.get(&rpc.room);

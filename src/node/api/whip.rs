@@ -190,11 +190,12 @@ async fn create(
         user_agent: header_text(&parts.headers, "user-agent").unwrap_or_default(),
     };
     let connect = caller.join(offer, &shared.sessions.config)?;
+    let given = Bytes::from(given);
+    if let Some(response) = shared.serve_in_other_region(&connect, parts, &given).await {
+        return Ok(response);
+    }
     check_playback(shared, &connect).await?;
-    if let Some(response) = shared
-        .serve_elsewhere(&connect, parts, Bytes::from(given))
-        .await
-    {
+    if let Some(response) = shared.serve_elsewhere(&connect, parts, given).await {
         return Ok(response);
     }
     let connect = rtc::check(shared, connect)?;
@@ -293,7 +294,7 @@ impl Target {
         }
         shared.unknown_sessions.take()?;
         // This node may not have applied the join yet.
-        let _ = timeout(PATCH_TIMEOUT, shared.sessions.executor.read()).await;
+        let _ = timeout(PATCH_TIMEOUT, shared.sessions.executor.read(&self.room)).await;
         known().ok_or_else(unknown_session)
     }
 }

@@ -54,6 +54,8 @@ pub struct RegionLeader {
     pub detection: Duration,
     /// The URL and IP networks that this region reports to other regions.
     pub profile: Report,
+    /// The value of `cluster.backup_regions`.
+    pub backups: Vec<Region>,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
@@ -90,7 +92,8 @@ impl RegionLeader {
             return;
         }
         let mut detector =
-            RegionDetector::new(Instant::now(), self.detection, self.profile.clone());
+            RegionDetector::new(Instant::now(), self.detection, self.profile.clone())
+                .with_backups(self.backups.clone());
         let mut importers: BTreeMap<Region, Importer> = BTreeMap::new();
         let mut interval = aligned_interval(TICK_INTERVAL);
         while self.leading_term() == Some(term) {
@@ -182,7 +185,7 @@ fn log(command: &RegionCommand) {
             warn!(%region, "a region has been unreachable for a minute, so its participants that did not resume leave their rooms")
         }
         RegionCommand::Report(report) => {
-            info!(silent = ?report.silent, "reported on the other regions")
+            info!(silent = ?report.silent, backup = report.backup.as_ref().map(Region::as_str), "reported on the other regions")
         }
         _ => {}
     }
@@ -204,18 +207,18 @@ impl Feed {
             let state = remote.group.state();
             // The list of reachable nodes may be stale. Every other attempt therefore picks a
             // random node of the remote region.
-            let reachable_addresses = if attempt % 2 == 0 {
-                remote.reachable_addresses(&state, &self.region).pop()
+            let contact = if attempt % 2 == 0 {
+                remote.reachable_nodes(&state, &self.region).next()
             } else {
                 None
             };
-            let address = reachable_addresses.unwrap_or_else(|| {
-                let nodes = state
-                    .nodes_in(&self.region)
-                    .map(|node| &node.cluster_address);
-                let all: Vec<_> = nodes.chain([&bootstrap_address]).collect();
-                all[rand::random_range(..all.len())].clone()
+            let node = contact.or_else(|| {
+                let all: Vec<_> = state.nodes_in(&self.region).collect();
+                Some(all.get(rand::random_range(..=all.len()))?.id)
             });
+            let address = node
+                .and_then(|node| remote.mesh.address(node))
+                .unwrap_or_else(|| bootstrap_address.clone());
             drop(state);
             let Err(error) = self.follow(&address).await;
             let region = &self.region;
@@ -231,7 +234,7 @@ impl Feed {
     }
 
     async fn follow(&mut self, address: &str) -> anyhow::Result<std::convert::Infallible> {
-        let Remote { group, mesh } = self.leader.remote.clone();
+        let Remote { group, mesh, .. } = self.leader.remote.clone();
         let introduction = group.state().introduction(self.region.clone());
         let request = proto::FeedRequest {
             region: group

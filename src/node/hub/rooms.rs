@@ -69,13 +69,13 @@ impl Outgoing {
     /// Creates a message for node `to`, addressed to that node's boot id in `state`.
     fn new(state: &State, to: NodeId, mut body: Body, reliable: bool) -> Self {
         // The receiver defers a message until it has reached the message's revision. Another region
-        // may never see revisions that only import remote changes. So use the revision of the last
-        // change made in this region.
-        if state.regions.nodes.contains_key(&to)
+        // may never see the revisions of other rooms or of imports. So use the revision of the last
+        // change that concerns that region.
+        if let Some(remote) = state.regions.nodes.get(&to)
             && let Body::Data(proto::Data { revision, .. })
             | Body::ReplayRequest(proto::ReplayRequest { revision, .. }) = &mut body
         {
-            *revision = state.regions.changed.0;
+            *revision = state.regions.changed_for(&remote.region).0;
         }
         Self {
             to,

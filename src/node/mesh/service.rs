@@ -353,6 +353,7 @@ impl Mesh for MeshService {
         request: Request<IndirectPingRequest>,
     ) -> Result<Response<IndirectPingReply>, Status> {
         let request = request.into_inner();
+        self.shared.config.mesh.use_link(NodeId(request.node));
         let millis = |count: u32| Duration::from_millis(count.into());
         let finding = self
             .shared

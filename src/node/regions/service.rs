@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_model::State;
-use flotilla_model::command::Command;
+use flotilla_model::agent::AgentCommand;
+use flotilla_model::command::{Command, Rejection};
 use flotilla_model::encoding::{decode_entry, encode_batch, encode_reply};
+use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{NodeId, Region, Revision};
 use flotilla_model::region::RegionCommand;
 use flotilla_raft::ProposeError;
@@ -25,6 +27,8 @@ use crate::proposal::{can_change, new_request};
 /// Minimum interval between batches on a cross-region replication stream. Each batch costs the
 /// importing region one Raft log entry.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Minimum interval between batches that no caller waits for. To most regions, they carry only index records.
+const INDEX_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum interval between batches on a cross-region replication stream. Empty batches serve as
 /// heartbeats.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(500);
@@ -110,40 +114,88 @@ impl RegionService {
 
     /// Streams this region's changes in batches until the caller disconnects or this node has no
     /// Raft leader.
-    async fn export(&self, mut sent: Arc<State>, parts: &Parts) -> Result<(), Status> {
+    async fn export(&self, to: Region, mut sent: Arc<State>, parts: &Parts) -> Result<(), Status> {
         let group = &self.remote.group;
+        let mut records_at = Instant::now();
+        let mut heartbeat_at = records_at;
         while can_change(&group.status()) {
             let state = group.state();
-            let before = std::mem::replace(&mut sent, Arc::clone(&state));
-            let is_whole = before.revision == Revision(0);
+            let before = Arc::clone(&sent);
+            let after = Arc::clone(&state);
+            let region = to.clone();
+            // A new backup region gets all rooms in one batch.
+            let may_be_large = !before.regions.reports.ptr_eq(&after.regions.reports);
             let encode = move || {
-                state
-                    .export_since(&before)
-                    .map(|batch| encode_batch(&batch))
+                let batch = after.export_since(&before, &region)?;
+                let has_news = batch.changed > batch.after
+                    || !batch.records.is_empty()
+                    || !batch.withdrawn.is_empty();
+                Some((encode_batch(&batch), has_news))
             };
-            let bytes = if is_whole {
+            let encoded = if may_be_large {
                 tokio::task::spawn_blocking(encode)
                     .await
                     .map_err(unavailable)?
             } else {
                 encode()
             };
-            let mut rest =
-                Bytes::from(bytes.ok_or_else(|| unavailable("this region knows no other yet"))?);
-            while !rest.is_empty() {
-                let data = rest.split_to(rest.len().min(PART_BYTES));
-                let part = proto::FeedPart {
-                    data,
-                    more: !rest.is_empty(),
-                };
-                parts.send(Ok(part)).await.map_err(unavailable)?;
+            let (bytes, has_news) =
+                encoded.ok_or_else(|| unavailable("this region knows no other yet"))?;
+            let now = Instant::now();
+            if has_news {
+                records_at = now;
+            }
+            if has_news || now >= heartbeat_at {
+                send(bytes.into(), parts).await?;
+                sent = Arc::clone(&state);
+                heartbeat_at = next_aligned_tick(HEARTBEAT);
             }
             sleep(BATCH_INTERVAL).await;
             group.expedite();
-            let changed = group.watch_until(|state| state.revision > sent.revision);
-            let _ = timeout_at(next_aligned_tick(HEARTBEAT), changed).await;
+            let changed = async {
+                let urgent =
+                    group.watch_until(|next| next.regions.changed_for(&to) > state.revision);
+                if timeout_at(records_at + INDEX_INTERVAL, urgent)
+                    .await
+                    .is_err()
+                {
+                    group
+                        .watch_until(|next| next.revision > state.revision)
+                        .await;
+                }
+            };
+            // A heartbeat would carry the waiting records early.
+            let _ = timeout_at(heartbeat_at.max(records_at + INDEX_INTERVAL), changed).await;
         }
         Err(unavailable("this node has no leader with a majority"))
+    }
+}
+
+async fn send(mut batch: Bytes, parts: &Parts) -> Result<(), Status> {
+    while !batch.is_empty() {
+        let data = batch.split_to(batch.len().min(PART_BYTES));
+        let part = proto::FeedPart {
+            data,
+            more: !batch.is_empty(),
+        };
+        parts.send(Ok(part)).await.map_err(unavailable)?;
+    }
+    Ok(())
+}
+
+/// Returns the answer to a report about a job that this region does not have. It needs no log entry.
+fn refuse_unknown_job(state: &State, command: &Command) -> Option<Rejection> {
+    let Command::Agent(command) = command else {
+        return None;
+    };
+    match &**command {
+        AgentCommand::UpdateJob(_, job, _) if state.is_superseded(job) => {
+            Some(Rejection::TokenRevoked)
+        }
+        AgentCommand::UpdateJob(_, job, _) if state.job(job).is_none() => {
+            Some(Rejection::DispatchNotFound)
+        }
+        _ => None,
     }
 }
 
@@ -166,7 +218,7 @@ impl Regions for RegionService {
         let (parts, stream) = mpsc::channel(1);
         let service = self.clone();
         tokio::spawn(async move {
-            if let Err(status) = service.export(known, &parts).await {
+            if let Err(status) = service.export(Region(request.region), known, &parts).await {
                 let _ = parts.send(Err(status)).await;
             }
         });
@@ -186,11 +238,34 @@ impl Regions for RegionService {
         timeout(CALL_TIMEOUT, imported).await.map_err(unavailable)?;
         let state = group.read().await.map_err(unavailable)?;
         let status = group.status();
+        let regions = &state.regions;
+        let select = |has: &dyn Fn(RoomHash) -> bool| {
+            request
+                .rooms
+                .iter()
+                .filter(|hash| hash.as_array().is_some_and(|hash| has(RoomHash(*hash))))
+                .cloned()
+                .collect()
+        };
+        let is_copied = |room| {
+            regions
+                .other_holders(room)
+                .into_iter()
+                .flat_map(|holder| regions.backups(holder))
+                .any(|backup| Some(backup) == regions.own_name())
+        };
         Ok(Response::new(proto::SynchronizeReply {
-            changed: state.regions.changed.0,
+            held: select(&|room| state.held_room(room).is_some()),
+            copied: select(&is_copied),
+            changed: regions.changed_for(&caller).0,
             imported: state.regions.imported(&caller).0,
             leader: status.leader.map_or(0, |leader| leader.0),
             raft_term: status.term,
+            participants: state
+                .nodes
+                .keys()
+                .map(|node| state.participants_at(*node))
+                .sum(),
         }))
     }
 
@@ -207,7 +282,12 @@ impl Regions for RegionService {
             // Do not wait for cross-region replication. Room capacity reservations are not
             // exported, so waiting would only delay the join.
             group.propose(entry.request, entry.command).await
+        } else if let Some(rejection) =
+            refuse_unknown_job(&*group.read().await.map_err(unavailable)?, &entry.command)
+        {
+            Err(rejection.into())
         } else {
+            self.remote.import_destination(&entry.command).await;
             let proposal = self.remote.propose_here(entry.request, entry.command);
             proposal.await.map(|(reply, _)| reply)
         };
@@ -218,7 +298,7 @@ impl Regions for RegionService {
         };
         Ok(Response::new(proto::ProposeReply {
             result: encode_reply(&result).into(),
-            changed: group.state().regions.changed.0,
+            changed: group.state().regions.changed_for(&Region(request.region)).0,
         }))
     }
 

@@ -142,6 +142,7 @@ pub(super) fn serve_admin(
     tasks: &mut Tasks,
 ) -> anyhow::Result<oneshot::Sender<()>> {
     let context = AdminContext {
+        backup_regions: start.config.regions.backups.clone(),
         node: start.id,
         group: member.group.clone(),
         mesh: member.mesh.clone(),

@@ -173,10 +173,7 @@ impl Member {
             may_crash: config.demo_kill,
             metrics: metrics.clone(),
         });
-        let remote = Remote {
-            group: group.clone(),
-            mesh: mesh.clone(),
-        };
+        let remote = Remote::new(group.clone(), mesh.clone());
         let paths = PathService::new(id, mesh.clone());
         let audience = Audience::new(id, group.clone(), hub.clone(), metrics.clone());
         let forwarding = Forwarding::new(mesh.clone());

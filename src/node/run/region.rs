@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use flotilla_config::Config;
+use flotilla_control::backup_region::unknown_names;
 use flotilla_control::load::LoadLimiter;
 use flotilla_media::path::PathKind;
 use flotilla_media::stats::TrackSource;
@@ -149,6 +150,7 @@ impl Region {
         let leader = RegionLeader {
             remote: remote.clone(),
             detection: settings.failure_detection,
+            backups: settings.backups.clone(),
             profile: Report {
                 url: start.addresses.region_url.clone(),
                 networks: settings.networks.iter().map(ToString::to_string).collect(),
@@ -156,7 +158,11 @@ impl Region {
             },
             metrics: start.metrics.clone(),
         };
-        let Remote { group, mesh } = remote.clone();
+        let Remote { group, mesh, .. } = remote.clone();
+        let links = remote.clone();
+        for problem in unknown_names(&group.state().regions, &settings.backups) {
+            tracing::warn!("{problem}");
+        }
         let shards = self.sessions.shards.clone();
         let count = start.metrics.region_links_detoured.clone();
         let (begin, begun) = oneshot::channel();
@@ -167,14 +173,14 @@ impl Region {
             }
             let _ = begin.send(());
             let liveness = mesh.remote_liveness().clone();
-            detours::watch(
+            let detours = detours::watch(
                 group,
                 mesh,
                 shards,
                 count,
                 (liveness, REMOTE_FAILURE_TIMEOUT),
-            )
-            .await;
+            );
+            tokio::join!(detours, links.maintain_links());
         }));
         // Importing other regions' changes costs CPU in proportion to client activity, so it runs
         // on the client runtime.

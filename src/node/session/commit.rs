@@ -103,8 +103,17 @@ impl Commit {
     }
 
     async fn join_log(&self, request: RequestId, join: Box<Join>) -> Result<Reply, CommitError> {
-        self.node.remote.reserve_seat(&join).await?;
-        self.propose(request, Command::Join(join)).await
+        let remote = &self.node.remote;
+        remote.reserve_seat(&join).await?;
+        match self.propose(request, Command::Join(join.clone())).await {
+            // The log has an index record that this node had not applied.
+            Err(CommitError::Rejected(Rejection::RoomNotFound)) if join.create.is_some() => {
+                remote.import_room(&join.room).await;
+                remote.reserve_seat(&join).await?;
+                self.propose(new_request(), Command::Join(join)).await
+            }
+            result => result,
+        }
     }
 
     async fn propose(&self, request: RequestId, command: Command) -> Result<Reply, CommitError> {

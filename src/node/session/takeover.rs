@@ -43,8 +43,8 @@ impl Sessions {
         }
         // Retry with a linearizable read, because this node may not have applied the join yet.
         // Without a quorum, the lookup fails.
-        let read = tokio::time::timeout(READ_TIMEOUT, self.group.read());
-        let (read, ()) = tokio::join!(read, self.remote.catch_up());
+        let room = RoomName(connect.claims.video.as_ref()?.room.clone());
+        let read = tokio::time::timeout(READ_TIMEOUT, self.remote.read_room(&room)).await;
         self.hub.reach(read.ok()?.ok()?.revision).await;
         self.find_here(connect)
     }

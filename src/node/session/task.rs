@@ -506,7 +506,8 @@ impl Task {
                 }
                 Output::Read => {
                     let remote = self.node.remote.clone();
-                    self.read = Some(Box::pin(async move { remote.read().await }));
+                    let room = self.session.room().clone();
+                    self.read = Some(Box::pin(async move { remote.read_room(&room).await }));
                 }
                 Output::Media(command) => self.send_media_command(command).await,
                 Output::Data(data) => {

@@ -153,12 +153,21 @@ impl Takeover {
         let SessionRef { room, sid, .. } = &claim.session;
         let nodes = self.hub.takeover_sources(room, sid, claim.previous_home);
         let recipients = nodes.into_iter().filter_map(|node| {
-            let link = links.get(&node).filter(|link| link.connected)?;
+            let link = links.get(&node).copied().unwrap_or_default();
             if state.nodes.contains_key(&node) {
-                return Some((node, CLAIM_TIMEOUT));
+                return link.connected.then_some((node, CLAIM_TIMEOUT));
             }
-            let timeout = REMOTE_TIMEOUT + link.round_trip.unwrap_or_default();
-            (!mesh.is_unreachable(node)).then_some((node, timeout.min(CLAIM_TIMEOUT)))
+            let region = &state.node(node)?.region;
+            let delay = match link.last_response {
+                _ if link.connected => link
+                    .round_trip
+                    .unwrap_or_else(|| state.regions.round_trip(region)),
+                // The link is new, so the handshakes of TCP and TLS come first.
+                None if !state.regions.is_silent(region) => 3 * state.regions.round_trip(region),
+                _ => return None,
+            };
+            (!mesh.is_unreachable(node))
+                .then_some((node, (REMOTE_TIMEOUT + delay).min(CLAIM_TIMEOUT)))
         });
         recipients.collect()
     }

@@ -1,6 +1,7 @@
 //! Per-region metrics. Operators choose the region names, so label cardinality is bounded.
 
 use flotilla_model::State;
+use flotilla_model::holders::BackupState;
 use flotilla_model::region::RegionStatus;
 
 use super::Metrics;
@@ -13,7 +14,7 @@ impl Metrics {
         for (name, record) in &regions.records {
             let round_trip = own.and_then(|own| own.round_trips_ms.get(name));
             let revision = if regions.own_name() == Some(name) {
-                regions.changed
+                state.revision
             } else {
                 regions.imported(name)
             };
@@ -21,6 +22,17 @@ impl Metrics {
                 ("serving", i64::from(record.status == RegionStatus::Serving)),
                 ("silent", regions.is_silent(name).into()),
                 ("term", record.term.into()),
+                (
+                    "backed_up",
+                    (regions.backup_state(name) == BackupState::Complete).into(),
+                ),
+                (
+                    "rooms",
+                    regions
+                        .index
+                        .get(name)
+                        .map_or(0, |rooms| rooms.len() as i64),
+                ),
                 ("participants", state.participants_in(name).into()),
                 ("round_trip_ms", round_trip.copied().unwrap_or(0).into()),
                 ("revision", i64::try_from(revision.0).unwrap_or(i64::MAX)),

@@ -7,7 +7,7 @@ use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
 
-use super::{ApiError, ApiRequest, Call, Code, Service, check_size};
+use super::{ApiError, ApiRequest, Call, Code, Scope, Service, check_size};
 use crate::convert::{job_in_room, nanos};
 use crate::id_source::IdSource;
 use crate::json::describe;
@@ -90,25 +90,33 @@ fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
         room: request.require_admin(&body.room)?,
         id: body.dispatch_id.into(),
     };
-    Ok(Call::from_state(None, move |request, states| {
-        Ok(proto::ListAgentDispatchResponse {
-            agent_dispatches: selection.find(request, states.after),
-        })
-    }))
+    Ok(Call::from_state(
+        Scope::Room(selection.room.clone()),
+        None,
+        move |request, states| {
+            Ok(proto::ListAgentDispatchResponse {
+                agent_dispatches: selection.find(request, states.after),
+            })
+        },
+    ))
 }
 
 impl Selection {
     /// Proposes `command`, and responds with the dispatch. A deleted one is shown as it was before.
     fn propose(self, command: AgentCommand) -> Call {
-        Call::from_state(Some(command.into()), move |request, states| {
-            let find = |state| self.find(request, state).pop();
-            let found = find(states.after).or_else(|| find(states.before));
-            Ok(proto::AgentDispatch {
-                id: self.id.to_string(),
-                room: self.room.to_string(),
-                ..found.unwrap_or_default()
-            })
-        })
+        Call::from_state(
+            Scope::Room(self.room.clone()),
+            Some(command.into()),
+            move |request, states| {
+                let find = |state| self.find(request, state).pop();
+                let found = find(states.after).or_else(|| find(states.before));
+                Ok(proto::AgentDispatch {
+                    id: self.id.to_string(),
+                    room: self.room.to_string(),
+                    ..found.unwrap_or_default()
+                })
+            },
+        )
     }
 
     fn find(&self, request: &ApiRequest<'_>, state: &State) -> Vec<proto::AgentDispatch> {

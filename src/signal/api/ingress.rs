@@ -1,18 +1,20 @@
 //! LiveKit's `Ingress` service, for WHIP without transcoding. The nodes take the streams themselves.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use flotilla_model::State;
 use flotilla_model::catalog::{CatalogCommand, EntryKind, Patch, Value};
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::encoding::digest;
-use flotilla_model::id::{EntryId, RoomSid, UnixMillis};
+use flotilla_model::id::{EntryId, RoomName, RoomSid, UnixMillis};
 use flotilla_model::ingress::{Ingress, IngressSettings, StreamKey};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::track::Kind;
 use livekit_protocol as proto;
 use proto::ingress_state::Status;
 
-use super::{ApiError, ApiRequest, Call, Code, Service, check_size};
+use super::{ApiError, ApiRequest, Call, Code, Format, Scope, Service, check_size};
 use crate::convert::{self, nanos};
 use crate::id_source::{IdSource, format_sid};
 use crate::json::describe;
@@ -107,30 +109,75 @@ fn delete(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> 
 fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|grant| grant.ingress_admin)?;
     let body: proto::ListIngressRequest = request.read()?;
-    Ok(Call::from_state(None, move |request, states| {
-        let state = states.after;
-        let items = if body.ingress_id.is_empty() {
-            state
-                .values_of(EntryKind::Ingress)
-                .filter_map(Value::ingress)
-                .filter(|one| body.room_name.is_empty() || one.settings.room.0 == body.room_name)
-                .map(|one| current_info(request, state, one))
-                .collect()
-        } else {
-            let named = state.ingress(body.ingress_id.into());
-            vec![current_info(request, state, named.ok_or_else(not_found)?)]
-        };
-        Ok(proto::ListIngressResponse {
-            items,
-            next_page_token: None,
-        })
-    }))
+    Ok(Call::from_state(
+        Scope::Ingresses,
+        None,
+        move |request, states| {
+            let state = states.after;
+            let items = if body.ingress_id.is_empty() {
+                state
+                    .values_of(EntryKind::Ingress)
+                    .filter_map(Value::ingress)
+                    .filter(|one| {
+                        body.room_name.is_empty() || one.settings.room.0 == body.room_name
+                    })
+                    .map(|one| current_info(request, state, one))
+                    .collect()
+            } else {
+                let named = state.ingress(body.ingress_id.into());
+                vec![current_info(request, state, named.ok_or_else(not_found)?)]
+            };
+            Ok(proto::ListIngressResponse {
+                items,
+                next_page_token: None,
+            })
+        },
+    ))
+}
+
+/// Returns the rooms of the ingresses in a response to `ListIngress`.
+///
+/// # Errors
+/// Returns `malformed` for any other bytes.
+pub fn listed_rooms(format: Format, response: &[u8]) -> Result<BTreeSet<RoomName>, ApiError> {
+    let listed: proto::ListIngressResponse = format.read(response)?;
+    Ok(listed
+        .items
+        .into_iter()
+        .map(|one| one.room_name.into())
+        .collect())
+}
+
+/// Adds the active streams in other regions' responses to `ListIngress` to this region's response.
+///
+/// # Errors
+/// Returns `malformed` if a response cannot be decoded.
+pub fn merge_lists(format: Format, own: &[u8], others: &[Vec<u8>]) -> Result<Vec<u8>, ApiError> {
+    let mut streams = BTreeMap::new();
+    for other in others {
+        let items = format
+            .read::<proto::ListIngressResponse>(other)?
+            .items
+            .into_iter();
+        streams.extend(items.filter_map(|one| {
+            Some((
+                one.ingress_id,
+                one.state.filter(|state| !state.resource_id.is_empty())?,
+            ))
+        }));
+    }
+    let mut listed: proto::ListIngressResponse = format.read(own)?;
+    for one in &mut listed.items {
+        one.state = streams.remove(&one.ingress_id).or(one.state.take());
+    }
+    Ok(format.write(&listed))
 }
 
 /// Proposes `command`, and responds with the ingress or its tombstone.
 fn propose(command: CatalogCommand) -> Call {
     let key = command.key();
     Call::from_state(
+        Scope::Cluster,
         Some(Command::Catalog(Box::new(command))),
         move |request, states| {
             let entry = states.after.entry(&key);

@@ -16,7 +16,7 @@ use flotilla_model::room::Room;
 use livekit_protocol as proto;
 use prost::Message as _;
 
-use super::{ApiError, ApiRequest, Call, Code, Format, Service, check_size, identity, rpc};
+use super::{ApiError, ApiRequest, Call, Code, Format, Scope, Service, check_size, identity, rpc};
 use crate::config::RoomTemplate;
 use crate::convert;
 use crate::data::{DataOut, content};
@@ -271,6 +271,22 @@ fn list_rooms(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiErr
     )))
 }
 
+/// Joins responses to `ListRooms` into one, ordered by name. Of two rooms with one name, the older stays.
+///
+/// # Errors
+/// Returns `malformed` if a response cannot be decoded.
+pub fn merge_lists(format: Format, responses: &[Vec<u8>]) -> Result<Vec<u8>, ApiError> {
+    let mut rooms = Vec::new();
+    for response in responses {
+        rooms.extend(format.read::<proto::ListRoomsResponse>(response)?.rooms);
+    }
+    rooms.sort_by(|one, other| {
+        (&one.name, one.creation_time_ms).cmp(&(&other.name, other.creation_time_ms))
+    });
+    rooms.dedup_by(|one, other| one.name == other.name);
+    Ok(format.write(&proto::ListRoomsResponse { rooms }))
+}
+
 fn delete_room(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     request.require(|video| video.room_create)?;
     let body: proto::DeleteRoomRequest = request.read()?;
@@ -485,6 +501,15 @@ impl Responder {
 }
 
 impl Query {
+    pub(super) fn scope(&self) -> Scope {
+        match &self.kind {
+            QueryKind::Rooms(names, _) => Scope::Rooms(names.clone()),
+            QueryKind::Participants(room) | QueryKind::Participant(room, _) => {
+                Scope::Room(room.clone())
+            }
+        }
+    }
+
     /// Returns the room whose viewers belong to the response. Also returns the identity, if the
     /// request asks for only one participant.
     #[must_use]

@@ -105,6 +105,7 @@ class Node:
             "bind_addresses": ["127.0.0.1"],
             "keys": {KEY: SECRET},
             "region": self.region,
+            **settings,
             "cluster": {
                 # A long timeout prevents false failure detection on a busy machine.
                 "failure_detection": "2s",
@@ -115,9 +116,9 @@ class Node:
                 "advertise": self.cluster_address,
                 "secret": CLUSTER_SECRET,
                 "seeds": seeds,
+                **settings.get("cluster", {}),
             },
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
-            **settings,
             # Tests must not depend on the machine's load.
             "limit": {"shard_load_percent": 0, "commit_delay": "0s", **settings.get("limit", {})},
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
@@ -241,6 +242,9 @@ class Cluster:
         regions = [node.region for node in self.nodes]
         voters = sum(min(3, regions.count(region)) for region in set(regions))
         self.wait(lambda: self.voters() == voters, 20, "the voters are complete")
+        if len(set(regions)) > 1:
+            copies = lambda: {region["backup_state"] for region in self.admin("regions")["regions"]}
+            self.wait(lambda: copies() == {"complete"}, 20, "each region has a backup region")
 
     def voters(self):
         """Returns the number of voters in all regions."""

@@ -1,10 +1,13 @@
 //! The multi-region workload: server API calls, and clients that join, publish, write, move and
 //! leave.
 
+use flotilla_control::holders::substitutes;
 use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate};
 use flotilla_model::event::RoomEvent;
 use flotilla_model::fixture;
+use flotilla_model::holders::RoomHash;
 use flotilla_model::id::ParticipantSid;
+use flotilla_model::id::{Region, RoomName};
 use flotilla_model::participant::LeaveReason;
 
 use super::{FAULTS_END, Ms, Simulation};
@@ -12,12 +15,20 @@ use super::{FAULTS_END, Ms, Simulation};
 pub(super) const COUNT: usize = 20;
 /// Number of identities. It is below the number of clients, so that identities collide.
 const IDENTITIES: usize = 18;
+/// The room of each client, repeated. Large rooms reach most regions, and small ones few.
+pub(super) const ROOMS: [&str; 9] = [
+    "hall", "stage", "hall", "porch", "stage", "hall", "booth", "den", "porch",
+];
+/// How long a client waits for its region's import of a room: the longest round trip, and two steps.
+const IMPORT_TIME: Ms = 360;
 
 pub(super) struct Client {
     pub(super) room: &'static str,
     pub(super) identity: String,
     pub(super) session: Option<Session>,
     acts_at: Ms,
+    /// The region that is importing the room for this client.
+    waits_in: Option<usize>,
 }
 
 pub(super) struct Session {
@@ -44,10 +55,11 @@ pub(super) struct Session {
 impl Client {
     pub(super) fn new(number: usize) -> Self {
         Self {
-            room: ["hall", "stage", "porch"][number % 3],
+            room: ROOMS[number % ROOMS.len()],
             identity: format!("p{}", number % IDENTITIES),
             session: None,
             acts_at: 0,
+            waits_in: None,
         }
     }
 
@@ -68,13 +80,61 @@ impl Simulation {
             }
             client.acts_at = self.now + self.rng.range(100, 12_000);
             let is_connected = client.session.as_ref().map(|session| session.is_connected);
-            let at = self.any_region();
+            let waited_in = client.waits_in;
+            let at = waited_in.unwrap_or_else(|| self.any_region());
             match is_connected {
-                Some(false) => self.reconnect(index, at),
+                Some(false) => self.connect(index, at),
+                _ if waited_in.is_some() => self.connect(index, at),
                 _ if self.now >= FAULTS_END => {}
                 Some(true) => self.act(index, at),
-                None => self.join(index, at),
+                None => self.connect(index, at),
             }
+        }
+    }
+
+    fn reaches(&self, from: usize, to: &Region) -> bool {
+        let to = self.index_of(to);
+        self.regions[to].is_up()
+            && self.now
+                >= self.feeds[from][to]
+                    .cut_until
+                    .max(self.feeds[to][from].cut_until)
+    }
+
+    /// Joins or resumes through region `at`. That region imports the room, or passes the client on.
+    fn connect(&mut self, index: usize, at: usize) {
+        let has_waited = self.clients[index].waits_in.take().is_some();
+        let client = &self.clients[index];
+        let name = RoomName::from(client.room);
+        let is_resume = client.session.is_some();
+        let has_enough = |at: &usize| {
+            let site = &self.regions[*at].site;
+            site.state.rooms.contains_key(&name)
+                && (!is_resume || site.participant(client.room, &client.identity).is_some())
+        };
+        let state = &self.regions[at].site.state;
+        let holders = state.regions.other_holders(RoomHash::of(&name));
+        let mut serving = at;
+        if self.regions[at].is_up() && !holders.is_empty() && !has_enough(&at) {
+            let mut others = substitutes(state, &name, |holder| self.reaches(at, holder));
+            if has_waited {
+                others.extend(holders);
+            }
+            let reached = others.into_iter().filter(|other| self.reaches(at, other));
+            if let Some(other) = reached.map(|other| self.index_of(other)).find(has_enough) {
+                serving = other;
+                self.cover("client passed on");
+            } else if !has_waited {
+                self.regions[at].site.hold(name.as_str());
+                self.clients[index].waits_in = Some(at);
+                self.clients[index].acts_at = self.now + IMPORT_TIME;
+                return self.cover("room imported");
+            }
+        }
+        if is_resume {
+            self.reconnect(index, serving);
+        } else {
+            self.join(index, serving);
         }
     }
 
@@ -210,7 +270,7 @@ impl Simulation {
         self.cover(if rejoins { "rejoin" } else { "resume" });
     }
 
-    fn act(&mut self, index: usize, other: usize) {
+    fn act(&mut self, index: usize, asked: usize) {
         let client = &self.clients[index];
         let Some(session) = &client.session else {
             return;
@@ -218,9 +278,22 @@ impl Simulation {
         let room = client.room.into();
         let identity = client.identity.as_str().into();
         let own = session.region;
+        // An API call goes to a region that has the room.
+        let state = &self.regions[asked].site.state;
+        let replica = state
+            .regions
+            .replicas(RoomHash::of(&room))
+            .into_iter()
+            .find(|region| self.reaches(asked, region));
+        let other = match replica {
+            Some(replica) if state.held_room(RoomHash::of(&room)).is_none() => {
+                self.index_of(replica)
+            }
+            _ => asked,
+        };
         let sid = session.sid.clone();
         let (at, command) = match self.rng.below(100) {
-            0..20 => return self.reconnect(index, other),
+            0..20 => return self.connect(index, asked),
             20..25 => (own, fixture::leave(client.room, &client.identity)),
             25..35 => {
                 let track = Box::new(fixture::track(&format!("TR_{index}_{}", self.now)));

@@ -6,7 +6,7 @@ use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
 use flotilla_model::id::NodeId;
 use flotilla_model::region::{RegionCommand, RegionStatus};
 
-use super::{FAULTS_END, Region, Simulation, Violation};
+use super::{FAULTS_END, Ms, Region, Simulation, Violation};
 
 impl Simulation {
     pub(super) fn step_faults(&mut self) -> Result<(), Violation> {
@@ -45,13 +45,17 @@ impl Simulation {
         if !self.regions[at].is_up() {
             return Ok(());
         }
+        let site = &self.regions[at].site;
+        let backup = site
+            .state
+            .regions
+            .backup(&site.name)
+            .map_or(other, |backup| self.index_of(backup));
         let site = &mut self.regions[at].site;
-        let fault = match self.rng.below(12) {
-            0 | 1 => {
-                self.regions[at].down_until = Some(until);
-                self.disconnect(at, 1000);
-                "region gone"
-            }
+        let fault = match self.rng.below(14) {
+            12 => self.stop(&[backup], until, "backup gone"),
+            13 => self.stop(&[at, backup], until, "region and backup gone"),
+            0 | 1 => self.stop(&[at], until, "region gone"),
             2 | 3 => {
                 for other in 0..self.regions.len() {
                     self.feeds[at][other].cut_until = until;
@@ -105,6 +109,15 @@ impl Simulation {
         };
         self.cover(fault);
         Ok(())
+    }
+
+    /// Stops `regions` until the given time, and returns `fault`.
+    fn stop(&mut self, regions: &[usize], until: Ms, fault: &'static str) -> &'static str {
+        for at in regions {
+            self.regions[*at].down_until = Some(until);
+            self.disconnect(*at, 1000);
+        }
+        fault
     }
 
     /// Simulates a leader change, which discards the leader's in-memory state.

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use flotilla_model::State;
 use flotilla_model::command::Command;
@@ -15,6 +16,7 @@ use super::{Ms, RegionBug, Simulation};
 use crate::time::Time;
 
 const HEARTBEAT: Ms = 500;
+const INDEX_INTERVAL: Ms = 200;
 
 #[derive(Default)]
 pub(super) struct Feed {
@@ -70,8 +72,12 @@ impl Simulation {
             return feed.reopen(now);
         }
         let state = &exporter.site.state;
-        if now >= feed.sent_at + HEARTBEAT || state.revision > feed.sent.revision && !is_late {
-            let batch = state.export_since(&feed.sent).expect("has regions");
+        let is_due = state.regions.changed_for(&importer.site.name) > feed.sent.revision
+            || state.revision > feed.sent.revision && now >= feed.sent_at + INDEX_INTERVAL;
+        if now >= feed.sent_at + HEARTBEAT || is_due && !is_late {
+            let batch = state
+                .export_since(&feed.sent, &importer.site.name)
+                .expect("has regions");
             feed.sent = state.clone();
             feed.sent_at = now;
             if batch.records.is_empty() || !std::mem::take(&mut feed.skips) {
@@ -101,6 +107,10 @@ impl Simulation {
         let importer = &mut self.regions[to];
         let feed = &mut self.feeds[from][to];
         if importer.site.import(told, &name, batch).is_ok() {
+            importer
+                .seen
+                .round_trips
+                .insert(name.clone(), Duration::from_millis(2 * feed.delay));
             importer.seen.last_batch_at.insert(name, now);
             feed.received = state;
             feed.heard_at = self.now;
@@ -116,6 +126,9 @@ impl Simulation {
             Some(RegionBug::NoTombstones) => batch
                 .records
                 .retain(|record| !matches!(record, Record::Tombstone(..))),
+            Some(RegionBug::IndexKept) => {
+                batch.withdrawn.retain(|key| !matches!(key, Key::Index(_)))
+            }
             Some(RegionBug::WithdrawnLeaves) => {
                 let name = self.regions[from].site.name.clone();
                 let site = &mut self.regions[to].site;

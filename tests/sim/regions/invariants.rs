@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
 use flotilla_model::event::{Event, RoomEvent};
-use flotilla_model::id::{ParticipantSid, Region};
+use flotilla_model::holders::{BackupState, RoomHash};
+use flotilla_model::id::{ParticipantSid, Region, RoomName};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::region::{RegionCommand, RegionStatus};
 
+use super::clients::ROOMS;
 use super::{Ms, RegionBug, Simulation};
 
 /// Guaranteed maximum replication lag between regions.
@@ -47,6 +49,8 @@ pub(super) struct History {
     /// Pairs of region index and participant sid. The region has seen that participant leave
     /// permanently.
     departed: BTreeSet<(usize, ParticipantSid)>,
+    /// For each region, the last backup region that has confirmed a complete copy.
+    backups: BTreeMap<usize, usize>,
 }
 
 impl Simulation {
@@ -67,7 +71,7 @@ impl Simulation {
         from == to || self.now > self.feeds[from][to].broken_at + CATCH_UP_TIME
     }
 
-    fn index_of(&self, name: &Region) -> usize {
+    pub(super) fn index_of(&self, name: &Region) -> usize {
         self.regions
             .iter()
             .position(|region| region.site.name == *name)
@@ -77,14 +81,14 @@ impl Simulation {
     pub(super) fn follow_events(&mut self, at: usize) -> Result<(), Violation> {
         let mut has_new_routes = false;
         for event in std::mem::take(&mut self.regions[at].site.events) {
-            let Event::Room { change, .. } = event else {
+            let Event::Room { room, change, .. } = event else {
                 continue;
             };
             match &change {
                 RoomEvent::ParticipantLeft {
                     participant,
                     reason,
-                } => self.check_departure(at, participant, *reason)?,
+                } => self.check_departure(at, &room, participant, *reason)?,
                 RoomEvent::ParticipantJoined(participant) => {
                     self.check_arrival(at, &participant.sid)?
                 }
@@ -109,6 +113,7 @@ impl Simulation {
     fn check_departure(
         &mut self,
         at: usize,
+        room: &RoomName,
         left: &Participant,
         reason: LeaveReason,
     ) -> Result<(), Violation> {
@@ -118,6 +123,15 @@ impl Simulation {
             ClientInitiated | DuplicateIdentity | ParticipantRemoved | RoomDeleted
         ) {
             self.history.departed.insert((at, left.sid.clone()));
+            return Ok(());
+        }
+        // A region may drop its copy of a room in which it has no client.
+        let mut present = self
+            .clients
+            .iter()
+            .filter(|client| client.room == room.as_str())
+            .filter_map(|client| client.session.as_ref());
+        if !present.any(|one| one.region == at && one.is_connected) {
             return Ok(());
         }
         let mut sessions = self
@@ -134,6 +148,7 @@ impl Simulation {
                 && !session.is_outdated
                 && is_in_time
                 && self.is_steady(session.region, at)
+                && self.is_steady(at, session.region)
         });
         self.check("presence", !is_served, || {
             format!("r{at} saw {} leave: {reason:?}", left.sid)
@@ -188,6 +203,98 @@ impl Simulation {
         }
     }
 
+    /// Checks that the last confirmed backup region of `at` has its participants, also while a new one copies them.
+    pub(super) fn check_backup(&mut self, at: usize) -> Result<(), Violation> {
+        let site = &self.regions[at].site;
+        if let Some(backup) = site.state.regions.backup(&site.name)
+            && site.state.regions.is_copied(&site.name)
+        {
+            let backup = self.index_of(backup);
+            if self
+                .history
+                .backups
+                .insert(at, backup)
+                .is_some_and(|former| former != backup)
+            {
+                self.cover("backup changed");
+            }
+        }
+        let Some(&backup) = self
+            .history
+            .backups
+            .get(&at)
+            .filter(|backup| self.is_steady(at, **backup))
+        else {
+            return Ok(());
+        };
+        for client in &self.clients {
+            if let Some(session) = &client.session
+                && client.is_at(at, &session.sid)
+                && session.since + CATCH_UP_TIME < self.now
+                && !session.is_outdated
+            {
+                let site = &self.regions[backup].site;
+                let has_ended = site.state.deleted_up_to(&client.room.into()).is_some()
+                    || self
+                        .history
+                        .departed
+                        .iter()
+                        .any(|(_, sid)| *sid == session.sid)
+                    || self.regions[at]
+                        .site
+                        .participant(client.room, &client.identity)
+                        .is_none_or(|one| {
+                            site.state.is_revoked(
+                                &client.room.into(),
+                                one.identities(),
+                                one.token_issued_at,
+                            )
+                        });
+                self.check(
+                    "backup",
+                    site.participant(client.room, &client.identity).is_some() || has_ended,
+                    || format!("r{backup} lacks {} of r{at}", session.sid),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every index lists a room's holders, that only its replicas have it, and that they agree.
+    fn check_replicas(&self, room: &str) -> Result<(), Violation> {
+        let name = RoomName::from(room);
+        let hash = RoomHash::of(&name);
+        let sites = || self.regions.iter().map(|region| &region.site);
+        let holders = || sites().filter(|site| site.state.regions.holds.contains_key(&hash));
+        for site in sites() {
+            let regions = &site.state.regions;
+            let listed: BTreeSet<_> = regions.holders(hash).into_iter().collect();
+            self.check(
+                "index",
+                listed == holders().map(|holder| &holder.name).collect(),
+                || format!("{} lists {listed:?} for {room}", site.name),
+            )?;
+            let is_replica = regions.replicas(hash).contains(&&site.name);
+            self.check(
+                "copies",
+                is_replica || !site.state.rooms.contains_key(&name),
+                || format!("{} has {room}", site.name),
+            )?;
+            let compared = if is_replica { room } else { "" };
+            let first = holders().next().unwrap_or(&self.regions[0].site);
+            let [view, expected] = [site, first].map(|site| site.shared_view(compared));
+            self.check("agreement", view == expected, || {
+                format!(
+                    "{} and {} differ in {:?}",
+                    first.name,
+                    site.name,
+                    view.symmetric_difference(&expected).last()
+                )
+            })?;
+        }
+        Ok(())
+    }
+
     /// Checks that writes reach the other regions within `LAG_MAX`. This bounds the data loss when
     /// a region fails.
     pub(super) fn check_lag(&mut self) -> Result<(), Violation> {
@@ -213,7 +320,13 @@ impl Simulation {
                 let copy = region
                     .site
                     .participant(client.room, &client.identity)
-                    .filter(|copy| copy.sid == session.sid);
+                    .filter(|copy| {
+                        copy.sid == session.sid
+                            && region.site.state.regions.has_part_of(
+                                &self.regions[session.region].site.name,
+                                &client.room.into(),
+                            )
+                    });
                 let has_it = copy.is_none_or(|copy| copy.metadata.parse().ok() >= Some(written));
                 self.check("lag", has_it, || {
                     format!("r{to} lacks the write of {} at {written} ms", session.sid)
@@ -226,15 +339,14 @@ impl Simulation {
     /// Checks at the end of a run that all regions are serving and have the same shared state. Each
     /// participant must be served only by the region that its client is connected to.
     pub(super) fn check_agreement(&self) -> Result<(), Violation> {
-        let first = self.regions[0].site.shared_view();
+        BTreeSet::from(ROOMS)
+            .into_iter()
+            .try_for_each(|room| self.check_replicas(room))?;
         for (at, region) in self.regions.iter().enumerate() {
             let state = &region.site.state;
-            let view = region.site.shared_view();
-            self.check("agreement", view == first, || {
-                format!(
-                    "r0 and r{at} differ in {:?}",
-                    view.symmetric_difference(&first).last()
-                )
+            let backup = state.regions.backup_state(&region.site.name);
+            self.check("backup", backup == BackupState::Complete, || {
+                format!("the copy of r{at} is {backup:?}")
             })?;
             let serving = state.regions.serving().count();
             self.check("return", serving == self.regions.len(), || {

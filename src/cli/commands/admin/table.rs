@@ -243,7 +243,8 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
 }
 
 pub(super) fn rooms(rooms: &[proto::Room]) -> String {
-    let mut table = table(&[
+    let has_regions = rooms.iter().any(|room| !room.holders.is_empty());
+    let mut header = vec![
         "room",
         "sid",
         "version",
@@ -252,21 +253,26 @@ pub(super) fn rooms(rooms: &[proto::Room]) -> String {
         "relays",
         "node:participants",
         "age",
-    ]);
+    ];
+    if has_regions {
+        header.extend(["holders", "copies"]);
+    }
+    let mut table = table(&header);
     for room in rooms {
-        row(
-            &mut table,
-            vec![
-                room.name.clone(),
-                room.sid.clone(),
-                room.version.to_string(),
-                room.participants.to_string(),
-                room.tracks.to_string(),
-                room.routes.to_string(),
-                homes(room),
-                ago(room.created_at_ms),
-            ],
-        );
+        let mut cells = vec![
+            room.name.clone(),
+            room.sid.clone(),
+            room.version.to_string(),
+            room.participants.to_string(),
+            room.tracks.to_string(),
+            room.routes.to_string(),
+            homes(room),
+            ago(room.created_at_ms),
+        ];
+        if has_regions {
+            cells.extend([room.holders.join(" "), room.copies.join(" ")]);
+        }
+        row(&mut table, cells);
     }
     print(&table, "No room.")
 }
@@ -382,7 +388,10 @@ pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
         "term",
         "nodes",
         "leader",
+        "rooms",
         "participants",
+        "backup",
+        "copy",
         "round trip",
         "import lag",
         "export lag",
@@ -399,7 +408,16 @@ pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
             region.term.to_string(),
             nodes.join(" "),
             or_unknown(region.leader),
+            region.rooms.to_string(),
             region.participants.to_string(),
+            match region.former_backup.as_str() {
+                "" => region.backup.clone(),
+                former => format!("{} (was {former})", region.backup),
+            },
+            match region.backup_state() {
+                proto::BackupState::Unspecified => String::new(),
+                state => name(state.as_str_name(), "BACKUP_STATE_"),
+            },
             or_unknown(round_trip.map(|time| format!("{time} ms"))),
             or_unknown(region.import_lag),
             or_unknown(region.export_lag),

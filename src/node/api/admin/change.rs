@@ -242,14 +242,14 @@ impl AdminService {
     }
 
     pub(super) fn remote(&self) -> Remote {
-        Remote {
-            group: self.context.group.clone(),
-            mesh: self.context.mesh.clone(),
-        }
+        Remote::new(self.context.group.clone(), self.context.mesh.clone())
     }
 
     pub(super) async fn execute(&self, command: Command) -> Result<Reply, ExecuteError> {
         let executor = Executor::new(self.remote(), self.context.audience.clone());
+        if let Some(room) = command.room() {
+            executor.import(room).await;
+        }
         executor
             .execute(new_request(), command, Durability::OneRegion)
             .await

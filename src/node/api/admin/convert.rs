@@ -3,6 +3,7 @@
 use flotilla_model::State;
 use flotilla_model::cluster::{Node, NodeState};
 use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{NodeId, TrackSid, Version};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::permission::Permission;
@@ -73,7 +74,15 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
     }
 }
 
-pub(super) fn room(room: &Room) -> proto::Room {
+pub(super) fn room(state: &State, room: &Room) -> proto::Room {
+    let hash = RoomHash::of(&room.name);
+    let mut holders: Vec<_> = state
+        .regions
+        .replicas(hash)
+        .into_iter()
+        .map(ToString::to_string)
+        .collect();
+    let copies = holders.split_off(state.regions.holders(hash).len());
     let routes: usize = room
         .routes
         .values()
@@ -81,6 +90,8 @@ pub(super) fn room(room: &Room) -> proto::Room {
         .sum();
     proto::Room {
         name: room.name.to_string(),
+        holders,
+        copies,
         sid: room.sid.to_string(),
         version: room.version.0,
         metadata: room.metadata.clone(),
@@ -254,10 +265,12 @@ pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
 
 fn room_event(state: &State, change: &RoomEvent, after: Option<&Room>) -> Option<What> {
     Some(match change {
-        RoomEvent::Created(created) => What::RoomCreated(room(created)),
+        RoomEvent::Created(created) => What::RoomCreated(room(state, created)),
         RoomEvent::SubscriptionPermissionSet(_) => return None,
-        RoomEvent::Updated | RoomEvent::AudienceNodesChanged => What::RoomUpdated(room(after?)),
-        RoomEvent::Closed(closed) => What::RoomClosed(room(closed)),
+        RoomEvent::Updated | RoomEvent::AudienceNodesChanged => {
+            What::RoomUpdated(room(state, after?))
+        }
+        RoomEvent::Closed(closed) => What::RoomClosed(room(state, closed)),
         RoomEvent::ParticipantJoined(joined) => What::ParticipantJoined(participant(joined)),
         RoomEvent::ParticipantUpdated {
             participant: updated,

@@ -75,6 +75,7 @@ impl Port {
         );
         let hub = crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics.clone());
         let context = AdminContext {
+            backup_regions: Vec::new(),
             audience: crate::audience::Audience::new(
                 NodeId(1),
                 group.clone(),

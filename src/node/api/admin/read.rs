@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use flotilla_control::backup_region;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::encoding::state_hash;
-use flotilla_model::id::{NodeId, RoomName};
+use flotilla_model::id::{NodeId, Region, RoomName};
 use flotilla_model::room::Room;
 use flotilla_raft::{Applied, Change, MemberStatus, Position, Role, Status as GroupView};
 use tonic::Status;
@@ -47,6 +48,11 @@ impl AdminService {
             }
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
+        problems.extend(backup_region::problem(&state.regions));
+        problems.extend(backup_region::unknown_names(
+            &state.regions,
+            &self.context.backup_regions,
+        ));
         let is_starting = self.context.is_starting.load(Ordering::Relaxed);
         let health = if !has_quorum && !is_starting && was_removed(group).await {
             problems = vec![REMOVED.to_owned()];
@@ -91,8 +97,12 @@ impl AdminService {
         let applied = self.applied(request.consistency).await?;
         let rooms = applied.state.rooms.values();
         let rooms = rooms.filter(|room| pager.is_after(&[room.name.as_str()]));
-        let (rooms, next_page_token) =
-            pager.take(rooms.map(|room| (vec![room.name.to_string()], convert::room(room))));
+        let (rooms, next_page_token) = pager.take(rooms.map(|room| {
+            (
+                vec![room.name.to_string()],
+                convert::room(&applied.state, room),
+            )
+        }));
         Ok(proto::ListRoomsResponse {
             position: self.position(&applied),
             rooms,
@@ -108,7 +118,7 @@ impl AdminService {
         let applied = self.applied(request.consistency).await?;
         Ok(proto::GetRoomResponse {
             position: self.position(&applied),
-            room: Some(convert::room(find(&applied, name)?)),
+            room: Some(convert::room(&applied.state, find(&applied, name)?)),
         })
     }
 
@@ -320,7 +330,22 @@ fn as_of(change: &Change, index: u64) -> Applied {
 
 pub(super) fn find<'a>(applied: &'a Applied, name: &str) -> Result<&'a Arc<Room>, Status> {
     let room = applied.state.rooms.get(&RoomName::from(name));
-    room.ok_or_else(|| Status::not_found(format!("room {name:?} does not exist")))
+    room.ok_or_else(|| {
+        let holders: Vec<_> = applied
+            .state
+            .missing_holders(&name.into())
+            .into_iter()
+            .map(Region::as_str)
+            .collect();
+        Status::not_found(if holders.is_empty() {
+            format!("room {name:?} does not exist")
+        } else {
+            format!(
+                "room {name:?} is not stored in this region: ask a node of its holders: {}",
+                holders.join(", ")
+            )
+        })
+    })
 }
 
 pub(super) fn log_id(position: Position) -> proto::LogId {

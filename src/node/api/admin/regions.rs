@@ -1,7 +1,8 @@
 //! Admin RPCs that list regions and set their status.
 
 use flotilla_model::State;
-use flotilla_model::id::{Region, Revision};
+use flotilla_model::holders::BackupState;
+use flotilla_model::id::Region;
 use flotilla_model::region::{RegionCommand, RegionStatus};
 use tonic::Status;
 use tracing::info;
@@ -14,8 +15,8 @@ impl AdminService {
         &self,
         request: proto::ListRegionsRequest,
     ) -> Result<proto::ListRegionsResponse, Status> {
-        let changed = self.context.group.state().regions.changed;
-        let answers = self.remote().synchronize_all(Revision(0)).await;
+        let before = self.context.group.state();
+        let answers = self.remote().synchronize_all().await;
         let applied = self.applied(request.consistency).await?;
         let state = &applied.state;
         let group = self.context.group.status();
@@ -31,13 +32,20 @@ impl AdminService {
                 region.raft_term = Some(group.term);
             } else if let Some(answer) = answers.get(name) {
                 region.leader = Some(answer.leader);
+                region.participants = answer.participants;
                 region.raft_term = Some(answer.raft_term);
                 region.import_lag = Some(
                     answer
                         .changed
                         .saturating_sub(state.regions.imported(name).0),
                 );
-                region.export_lag = Some(changed.0.saturating_sub(answer.imported));
+                region.export_lag = Some(
+                    before
+                        .regions
+                        .changed_for(name)
+                        .0
+                        .saturating_sub(answer.imported),
+                );
             }
             region
         });
@@ -108,8 +116,24 @@ fn region(state: &State, name: &Region) -> proto::Region {
         .round_trips_ms
         .iter()
         .filter(|(to, _)| state.region(to).is_ok());
+    let backup_state = match state.regions.backup_state(name) {
+        _ if state.regions.others().next().is_none() => proto::BackupState::Unspecified,
+        BackupState::Degraded => proto::BackupState::Degraded,
+        BackupState::Copying => proto::BackupState::Copying,
+        BackupState::Complete => proto::BackupState::Complete,
+    };
+    let rooms = match &state.regions.own {
+        Some(_) => state.regions.index.get(name).map_or(0, |rooms| rooms.len()),
+        None => state.rooms.len(),
+    };
+    let text =
+        |region: &Option<Region>| region.as_ref().map(ToString::to_string).unwrap_or_default();
     proto::Region {
         name: name.to_string(),
+        backup: text(&report.backup),
+        former_backup: text(&report.former_backup),
+        backup_state: backup_state.into(),
+        rooms: u32::try_from(rooms).unwrap_or(u32::MAX),
         status: status.into(),
         term: record.map_or(1, |record| record.term),
         url: report.url.clone(),

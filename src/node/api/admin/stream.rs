@@ -223,13 +223,13 @@ fn snapshot(state: &State, room: Option<&RoomName>) -> VecDeque<proto::Snapshot>
                 parts.part(node.encoded_len()).nodes.push(node);
             }
             for room in state.rooms.values() {
-                let room = convert::room(room);
+                let room = convert::room(state, room);
                 parts.part(room.encoded_len()).rooms.push(room);
             }
         }
         Some(name) => {
             if let Some(room) = state.rooms.get(name) {
-                let converted = convert::room(room);
+                let converted = convert::room(state, room);
                 parts.part(converted.encoded_len()).rooms.push(converted);
                 for participant in room.participants.values() {
                     let converted = convert::participant(participant);

@@ -15,6 +15,7 @@ use flotilla_model::State;
 use flotilla_model::command::{Command, Join, Outcome, Rejection, Reply};
 use flotilla_model::encoding::digest;
 use flotilla_model::event::RoomEvent;
+use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, Region, RoomName, UnixMillis};
 use flotilla_model::map::changes;
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
@@ -784,8 +785,17 @@ impl Rooms {
             return;
         }
         let state = Arc::clone(&self.state);
-        for ((name, identity), ..) in changes(&before.revocations, &state.revocations) {
-            if let Some(viewer) = self.viewer_of(name, identity)
+        let rooms: BTreeMap<_, _> = self
+            .audiences
+            .rooms
+            .iter()
+            .map(|name| (RoomHash::of(name), name.clone()))
+            .collect();
+        for (key, ..) in changes(&before.revocations, &state.revocations) {
+            if let Some(name) = rooms.get(&key.room)
+                && let Some(viewer) = self
+                    .audience(name)
+                    .and_then(|one| one.with_hash(key.identity))
                 && state.has_removed(name, &viewer.record)
             {
                 let sid = viewer.record.sid.clone();

@@ -15,6 +15,11 @@ fn multi_region_simulations_satisfy_all_invariants() {
         "gap refused",
         "isolated",
         "wrong clock",
+        "backup gone",
+        "region and backup gone",
+        "backup changed",
+        "room imported",
+        "client passed on",
     ] {
         assert!(coverage.contains_key(what), "no run covered: {what}");
     }

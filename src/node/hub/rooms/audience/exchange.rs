@@ -108,7 +108,7 @@ impl Rooms {
                     .collect(),
             };
             self.outgoing
-                .extend(recipients(&self.state, self.node).map(|to| {
+                .extend(recipients(&self.state, name, self.node).map(|to| {
                     Outgoing::new(&self.state, to, Body::AudienceReport(report.clone()), true)
                 }));
         }

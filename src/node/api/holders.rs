@@ -1,0 +1,521 @@
+//! Serves clients and API calls whose room is in other regions.
+//!
+//! A client's region imports the room. An API call goes to a holder, so that no further region stores the room.
+//! If a holder does not answer, both go to its backup region. [`flotilla_control::holders`] has the decisions.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::Response;
+use flotilla_control::holders::{is_out_of_reach, substitutes};
+use flotilla_model::State;
+use flotilla_model::holders::RoomHash;
+use flotilla_model::id::{Identity, Region, RoomName};
+use flotilla_signal::api::{ApiError, Call, Code, Format, Query, ingress, room};
+use flotilla_signal::connect::Connect;
+use futures_util::future::join_all;
+
+use super::forward::{ExtraTime, Forwarded};
+use super::placement::DECLINED;
+use super::{Shared, header_text, rtc, text};
+use crate::clock::wait_until;
+use crate::mesh::Unreachable;
+use crate::regions::Answers;
+
+/// The header that says what the receiver of a forwarded client must have: [`ROOM`] or [`PARTICIPANT`].
+const EXPECTS: &str = "flotilla-expects";
+const ROOM: &str = "room";
+const PARTICIPANT: &str = "participant";
+/// The header with the region whose rooms a forwarded `ListRooms` asks for.
+const HOLDER: &str = "flotilla-holder";
+/// Time after which no further node of a region is tried.
+const REGION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for one region's part of a list. After it, the backup region is asked.
+const LIST_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a new holder waits for the viewer counts of a room with `max_participants`.
+const COUNTS_TIMEOUT: Duration = Duration::from_millis(2200);
+const OUT_OF_REACH: &str = "the regions that have this room do not respond; try again";
+
+/// The outcome of a request to another region.
+enum Outcome {
+    Answered(Response),
+    /// The region lacks the room or the participant.
+    Declined,
+    /// No node has taken the request.
+    Unsent,
+    /// The connection broke, and the request may have taken effect.
+    Interrupted,
+}
+
+/// Who has the rooms of one holder.
+enum Part {
+    Here,
+    Response(Vec<u8>),
+}
+
+fn has_participant(state: &State, connect: &Connect) -> bool {
+    let room = state.rooms.get(&rtc::room_of(connect));
+    room.is_some_and(|room| {
+        room.participants
+            .contains_key(&Identity::from(connect.claims.identity()))
+    })
+}
+
+fn decline() -> Response {
+    text(
+        DECLINED.as_u16(),
+        "this region does not have the room or participant",
+    )
+}
+
+impl Shared {
+    pub(super) fn is_from_other_region(&self, request: &Parts) -> bool {
+        let forwarded = request.extensions.get::<Forwarded>();
+        forwarded.is_some_and(|one| {
+            self.group
+                .state()
+                .regions
+                .nodes
+                .contains_key(&one.node(&request.headers))
+        })
+    }
+
+    /// Imports a client's room, or passes the client to a region that has more of it. Returns `None` if this
+    /// region must respond.
+    pub(super) async fn serve_in_other_region(
+        &self,
+        connect: &Connect,
+        request: &mut Parts,
+        body: &Bytes,
+    ) -> Option<Response> {
+        let state = self.group.state();
+        state.regions.own.as_ref()?;
+        if request.extensions.get::<Forwarded>().is_some() {
+            let is_met = self.has_expected(connect, request).await;
+            return (!is_met && self.is_from_other_region(request)).then(decline);
+        }
+        let is_refused = connect.parameters.reconnect.is_none() && !self.is_open()
+            || connect.claims.check_revocation(&state).is_err();
+        if is_refused || request.uri.path().ends_with("/validate") {
+            return None;
+        }
+        let response = self.find_room(connect, request, body).await;
+        request.headers.remove(EXPECTS);
+        if self
+            .group
+            .state()
+            .regions
+            .sources
+            .contains_key(&rtc::room_of(connect))
+        {
+            // The room's node in this region may not have applied the import yet.
+            request
+                .headers
+                .insert(EXPECTS, HeaderValue::from_static(ROOM));
+        }
+        response
+    }
+
+    async fn has_expected(&self, connect: &Connect, request: &Parts) -> bool {
+        let is_met = |state: &State| match header_text(&request.headers, EXPECTS) {
+            Some(PARTICIPANT) => has_participant(state, connect),
+            Some(_) => state.rooms.contains_key(&rtc::room_of(connect)),
+            None => true,
+        };
+        is_met(&self.group.state()) || is_met(&*self.read_or_local().await)
+    }
+
+    async fn find_room(
+        &self,
+        connect: &Connect,
+        request: &mut Parts,
+        body: &Bytes,
+    ) -> Option<Response> {
+        let remote = &self.sessions.remote;
+        let name = rtc::room_of(connect);
+        let hash = RoomHash::of(&name);
+        let is_resume = connect.parameters.reconnect.is_some();
+        let is_player =
+            connect.parameters.http.is_some() && connect.parameters.add_tracks.is_empty();
+        let lacks_room = |state: &State| !state.rooms.contains_key(&name);
+        let is_stranger =
+            |state: &State| connect.claims.viewer.is_none() && !has_participant(state, connect);
+        let lacks_session = |state: &State| is_resume && is_stranger(state);
+        let mut state = self.group.state();
+        let mut is_unlisted = false;
+        // Only a join that may create the room relies on the index.
+        if lacks_room(&state)
+            && !state.is_held_elsewhere(&name)
+            && (is_resume || is_player || !rtc::may_create(self, connect))
+        {
+            state = self.read_or_local().await;
+            is_unlisted = lacks_room(&state) && !remote.locate(&name).await.having(hash).is_empty();
+        }
+        let is_reachable = |region: &Region| remote.is_reachable(&state, region);
+        let wanted = if lacks_session(&state) {
+            state.regions.other_holders(hash)
+        } else {
+            state.missing_holders(&name)
+        };
+        let can_import = is_unlisted || wanted.into_iter().any(is_reachable);
+        let mut declined = BTreeSet::new();
+        let needs_room = lacks_room(&state) && !can_import;
+        if needs_room || is_stranger(&state) {
+            let regions = substitutes(&state, &name, is_reachable);
+            if let Some(response) = self
+                .offer(regions, needs_room, (request, body), &mut declined)
+                .await
+            {
+                return Some(response);
+            }
+        }
+        let mut answers = Answers::default();
+        if can_import {
+            answers = remote.import_room(&name).await;
+            state = self.group.state();
+            let mut regions = substitutes(&state, &name, |holder| answers.contains(holder));
+            regions.retain(|region| {
+                lacks_room(&state) || is_stranger(&state) && !declined.contains(*region)
+            });
+            // A participant whose node has just failed is not imported.
+            if lacks_room(&state) || lacks_session(&state) {
+                regions.extend(answers.having(hash));
+            }
+            if let Some(response) = self
+                .offer(regions, lacks_room(&state), (request, body), &mut declined)
+                .await
+            {
+                return Some(response);
+            }
+            self.await_viewer_counts(&state, &name).await;
+        }
+        let is_refused = lacks_room(&state)
+            && !rtc::may_create(self, connect)
+            && is_out_of_reach(&state, &name, |region| {
+                answers.contains(region) || declined.contains(region)
+            });
+        is_refused.then(|| text(503, OUT_OF_REACH))
+    }
+
+    /// Offers a client to each of `regions`. They must have its room, or else its participant.
+    async fn offer(
+        &self,
+        regions: Vec<&Region>,
+        needs_room: bool,
+        (request, body): (&mut Parts, &Bytes),
+        declined: &mut BTreeSet<Region>,
+    ) -> Option<Response> {
+        request.headers.insert(
+            EXPECTS,
+            HeaderValue::from_static(if needs_room { ROOM } else { PARTICIPANT }),
+        );
+        for region in regions {
+            match self.send_to(region, request, body).await {
+                Outcome::Answered(response) => {
+                    self.metrics.connections_forwarded.inc();
+                    return Some(response);
+                }
+                Outcome::Declined => _ = declined.insert(region.clone()),
+                Outcome::Unsent | Outcome::Interrupted => {}
+            }
+        }
+        None
+    }
+
+    async fn await_viewer_counts(&self, state: &State, name: &RoomName) {
+        if let Some(room) = state
+            .rooms
+            .get(name)
+            .filter(|room| room.options.max_participants > 0)
+        {
+            let has_counts = || {
+                let counts = self
+                    .sessions
+                    .hub
+                    .with_rooms(|rooms, _| rooms.viewers_by_node(name));
+                room.audience_nodes()
+                    .iter()
+                    .all(|node| counts.contains_key(node))
+            };
+            wait_until(COUNTS_TIMEOUT, has_counts).await;
+        }
+    }
+
+    async fn send_to(&self, region: &Region, request: &mut Parts, body: &Bytes) -> Outcome {
+        let state = self.group.state();
+        let began = Instant::now();
+        request
+            .extensions
+            .get_or_insert_default::<ExtraTime>()
+            .round_trip = state.regions.round_trip(region);
+        for node in self.sessions.remote.reachable_nodes(&state, region) {
+            if state.regions.is_silent(region) || began.elapsed() >= REGION_TIMEOUT {
+                break;
+            }
+            match self
+                .forwarding
+                .send(node, request, Body::from(body.clone()))
+                .await
+            {
+                Ok(response) if response.status() == DECLINED => return Outcome::Declined,
+                Ok(response) => return Outcome::Answered(response),
+                Err(error) if error.is::<Unreachable>() => {}
+                Err(_) => return Outcome::Interrupted,
+            }
+        }
+        Outcome::Unsent
+    }
+
+    /// Passes an API call to a region that has its room. Returns `None` if this region must execute the call,
+    /// because it has the room, or no region does.
+    pub(super) async fn call_in_other_region(
+        &self,
+        name: &RoomName,
+        kind: CallKind,
+        request: &mut Parts,
+        body: &Bytes,
+    ) -> Result<Option<Response>, ApiError> {
+        if self.group.state().regions.own.is_none() {
+            return Ok(None);
+        }
+        let state = self.read_or_local().await;
+        let hash = RoomHash::of(name);
+        let has_room = state.rooms.contains_key(name);
+        if request.extensions.get::<Forwarded>().is_some() {
+            return Ok((!has_room).then(decline));
+        }
+        // A change would make a backup region a holder, and so bring the room to a third region.
+        if has_room
+            && state.missing_holders(name).is_empty()
+            && (!kind.is_write || state.held_room(hash).is_some())
+        {
+            return Ok(None);
+        }
+        request.extensions.insert(ExtraTime {
+            wait: kind.wait,
+            ..ExtraTime::default()
+        });
+        let mut regions: Vec<_> = state
+            .regions
+            .holders(hash)
+            .into_iter()
+            .flat_map(|holder| [holder].into_iter().chain(state.regions.backups(holder)))
+            .cloned()
+            .collect();
+        let mut declined = BTreeSet::new();
+        for is_listed in [true, false] {
+            for region in &regions {
+                if Some(region) == state.regions.own_name() {
+                    if has_room {
+                        return Ok(None);
+                    }
+                    continue;
+                }
+                match self.send_to(region, request, body).await {
+                    Outcome::Answered(response) => return Ok(Some(response)),
+                    Outcome::Declined => _ = declined.insert(region.clone()),
+                    Outcome::Unsent => {}
+                    Outcome::Interrupted => {
+                        return Err(ApiError::new(
+                            Code::Unavailable,
+                            format!(
+                                "region {region} has stopped responding; the call may have taken effect"
+                            ),
+                        ));
+                    }
+                }
+            }
+            if is_listed && !has_room {
+                regions = self
+                    .sessions
+                    .remote
+                    .locate(name)
+                    .await
+                    .having(hash)
+                    .into_iter()
+                    .cloned()
+                    .collect();
+            } else {
+                break;
+            }
+        }
+        if !has_room && is_out_of_reach(&state, name, |region| declined.contains(region)) {
+            return Err(ApiError::new(Code::Unavailable, OUT_OF_REACH));
+        }
+        Ok(None)
+    }
+
+    /// Answers `ListRooms` from the holders of `names`, or from all regions. A full list lacks the rooms of a
+    /// region if neither it nor its backup region answers.
+    pub(super) async fn list_rooms(
+        &self,
+        (query, names): (&Query, &BTreeSet<RoomName>),
+        format: Format,
+        request: &Parts,
+        body: &Bytes,
+    ) -> Result<Vec<u8>, ApiError> {
+        let state = self
+            .group
+            .read()
+            .await
+            .map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))?;
+        if state.regions.own.is_none() {
+            return query.run(&state);
+        }
+        if request.extensions.get::<Forwarded>().is_some() {
+            let holder = request
+                .headers
+                .get(HOLDER)
+                .map_or(&[][..], HeaderValue::as_bytes);
+            return self
+                .list_rooms_of(
+                    &String::from_utf8_lossy(holder).as_ref().into(),
+                    query,
+                    names,
+                )
+                .await;
+        }
+        let known: Vec<_> = names
+            .iter()
+            .map(|name| state.regions.holders(RoomHash::of(name)))
+            .collect();
+        let holders: BTreeSet<_> = if known.is_empty() || known.iter().any(Vec::is_empty) {
+            state.regions.present().map(|(region, _)| region).collect()
+        } else {
+            known.iter().flatten().copied().collect()
+        };
+        let parts = holders.into_iter().map(async |holder| {
+            let part = match self.part_of(holder, request, body).await? {
+                Part::Here => self.list_rooms_of(holder, query, names).await.ok()?,
+                Part::Response(part) => part,
+            };
+            Some((holder, part))
+        });
+        let (listed, parts): (BTreeSet<_>, Vec<_>) =
+            join_all(parts).await.into_iter().flatten().unzip();
+        for (name, holders) in names.iter().zip(known) {
+            if !holders.iter().any(|holder| listed.contains(holder))
+                && is_out_of_reach(&state, name, |_| false)
+            {
+                return Err(ApiError::new(Code::Unavailable, OUT_OF_REACH));
+            }
+        }
+        room::merge_lists(format, &parts)
+    }
+
+    /// Runs `ListRooms` on the local rooms that `holder` holds.
+    async fn list_rooms_of(
+        &self,
+        holder: &Region,
+        query: &Query,
+        names: &BTreeSet<RoomName>,
+    ) -> Result<Vec<u8>, ApiError> {
+        let select = |state: &State| -> Vec<RoomName> {
+            let theirs = state.regions.index.get(holder).cloned().unwrap_or_default();
+            let is_theirs = |name: &&RoomName| theirs.contains_key(&RoomHash::of(name));
+            if names.is_empty() {
+                state.rooms.keys().filter(is_theirs).cloned().collect()
+            } else {
+                names.iter().filter(is_theirs).cloned().collect()
+            }
+        };
+        let state = self.group.state();
+        let selected = select(&state);
+        // The counts include the participants of the other holders.
+        let others = selected
+            .iter()
+            .filter_map(|name| state.regions.sources.get(name))
+            .flatten();
+        self.sessions
+            .remote
+            .catch_up_with(others.filter(|other| *other != holder).cloned().collect())
+            .await;
+        let state = self.group.state();
+        let mut part = State::default();
+        part.rooms = selected
+            .into_iter()
+            .filter_map(|name| state.rooms.get(&name).cloned().map(|room| (name, room)))
+            .collect();
+        query.run(&part)
+    }
+
+    /// Completes this region's response to `ListIngress` with the streams into other regions' rooms.
+    pub(super) async fn complete_ingresses(
+        &self,
+        own: Vec<u8>,
+        format: Format,
+        request: &Parts,
+        body: &Bytes,
+    ) -> Result<Vec<u8>, ApiError> {
+        let state = self.group.state();
+        if state.regions.own.is_none() || request.extensions.get::<Forwarded>().is_some() {
+            return Ok(own);
+        }
+        let rooms = ingress::listed_rooms(format, &own)?;
+        let holders: BTreeSet<_> = rooms
+            .iter()
+            .flat_map(|name| state.missing_holders(name))
+            .collect();
+        let parts = join_all(
+            holders
+                .into_iter()
+                .map(|holder| self.part_of(holder, request, body)),
+        )
+        .await;
+        let others = parts.into_iter().filter_map(|part| match part? {
+            Part::Here => None,
+            Part::Response(part) => Some(part),
+        });
+        ingress::merge_lists(format, &own, &others.collect::<Vec<_>>())
+    }
+
+    /// Sends a request for a list to `holder`, or else to its backup region.
+    async fn part_of(&self, holder: &Region, request: &Parts, body: &Bytes) -> Option<Part> {
+        let state = self.group.state();
+        let mut request = request.clone();
+        request.headers.insert(
+            HOLDER,
+            HeaderValue::from_bytes(holder.as_str().as_bytes()).ok()?,
+        );
+        let regions: Vec<_> = [holder]
+            .into_iter()
+            .chain(state.regions.backups(holder))
+            .collect();
+        for region in regions {
+            if Some(region) == state.regions.own_name() {
+                return Some(Part::Here);
+            }
+            if let Ok(Outcome::Answered(response)) =
+                tokio::time::timeout(LIST_TIMEOUT, self.send_to(region, &mut request, body)).await
+                && response.status() == StatusCode::OK
+                && let Ok(part) = axum::body::to_bytes(response.into_body(), usize::MAX).await
+            {
+                return Some(Part::Response(part.into()));
+            }
+        }
+        None
+    }
+}
+
+/// What the routing of an API call depends on.
+#[derive(Clone, Copy)]
+pub(super) struct CallKind {
+    is_write: bool,
+    /// How long the call may wait for a client.
+    wait: Duration,
+}
+
+impl CallKind {
+    pub(super) const fn of(call: &Call) -> Self {
+        Self {
+            is_write: matches!(call, Call::Propose { .. } | Call::FromState(Some(_), _)),
+            wait: match call {
+                Call::Rpc(rpc) => rpc.timeout,
+                _ => Duration::ZERO,
+            },
+        }
+    }
+}
