@@ -511,12 +511,7 @@ impl Remote {
         let nodes = (!state.regions.is_silent(region))
             .then(|| self.reachable_nodes(state, region).collect::<Vec<_>>());
         nodes.unwrap_or_default().into_iter().filter_map(|node| {
-            client(
-                self.mesh.channels(),
-                &self.mesh.address(node)?,
-                Lane::Consensus,
-            )
-            .ok()
+            client(self.mesh.channels(), &self.mesh.address(node)?, Lane::Mesh).ok()
         })
     }
 

@@ -372,35 +372,42 @@ def stream_quality(clients):
     return quality
 
 
-def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit_delay="40ms"):
+def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit_delay="40ms", regions=1):
     """Runs the profile `calls` of the `flotilla-load` beside FLOTILLA_BIN, at each of `rates` calls a second.
 
     CPU per call is that of all nodes and of LiveKit's Redis. It includes the audio, and excludes the cost at rest.
+    Each of the `regions` has `nodes` nodes, and all calls are in the first.
     """
     generator = os.path.join(os.path.dirname(os.environ["FLOTILLA_BIN"]), "flotilla-load")
     for rate in rates:
         with Network() as network:
-            servers = Servers(network, ["region"] * nodes, {"limit": {"commit_delay": commit_delay}}, cores, server)
+            servers = Servers(network, [f"region{index // nodes}" for index in range(nodes * regions)],
+                              {"limit": {"commit_delay": commit_delay}}, cores, server)
 
-            def server_cpu():
-                return sum(cpu_seconds(process) for process in [*servers.nodes, servers.redis] if process)
+            def region_cpu():
+                groups = ([*servers.nodes[first:first + nodes], servers.redis] for first in firsts)
+                return [sum(cpu_seconds(process) for process in group if process) for group in groups]
 
-            time.sleep(3)
-            before = server_cpu()
-            time.sleep(2)
-            rest = (server_cpu() - before) / 2
-            log, before, begun = servers.log_position(), server_cpu(), time.monotonic()
-            options = {"url": ",".join(servers.urls), "api-key": KEY, "api-secret": SECRET, "call-rate": rate,
+            firsts = range(0, nodes * regions, nodes)
+            # The unused links between new regions close after 10 s.
+            time.sleep(3 if regions == 1 else 12)
+            before = region_cpu()
+            time.sleep(5)
+            rest = [(new - old) / 5 for old, new in zip(before, region_cpu())]
+            logs, before, begun = [servers.log_position(first) for first in firsts], region_cpu(), time.monotonic()
+            options = {"url": ",".join(servers.urls[:nodes]), "api-key": KEY, "api-secret": SECRET, "call-rate": rate,
                        "seconds": seconds, "output": network.folder / "calls"}
             command = [generator, "calls", *(f"--{name}={value}" for name, value in options.items())]
             network.start([*network.client_prefix, "taskset", "-c", "1", *command], stdout=subprocess.DEVNULL).wait()
-            cpu = server_cpu() - before - rest * (time.monotonic() - begun)
+            cpu = [new - old - idle * (time.monotonic() - begun) for old, new, idle in zip(before, region_cpu(), rest)]
+            entries = [servers.log_growth(log, first)["entries"] for log, first in zip(logs, firsts)]
             result = json.loads((network.folder / "calls.json").read_text())
             completed = result["profile"]["rooms"] - sum(result["errors"].values())
             report(
                 server=server, nodes=nodes, rate=rate, outcome=result["outcome"]["name"], completed=completed,
-                cpu_ms_per_call=cpu * 1e3 / max(completed, 1),
-                entries_per_call=servers.log_growth(log)["entries"] / max(completed, 1),
+                cpu_ms_per_call=sum(cpu) * 1e3 / max(completed, 1), entries_per_call=entries[0] / max(completed, 1),
+                cpu_against_first_region=[round(one / cpu[0], 2) for one in cpu[1:]],
+                entries_against_first_region=[round(one / entries[0], 2) for one in entries[1:]],
                 **{name: [round(value, 1) for value in result[name].values()]
                    for name in ("join_ms", "first_packet_ms", "change_ms", "latency_ms")},
                 **{name: result[name] for name in ("delivered_percent", "generator_cpu_percent", "errors")},

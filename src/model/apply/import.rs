@@ -370,7 +370,13 @@ impl State {
             newer.any(|holder| Some(holder) == self.regions.own_name())
         };
         match self.rooms.get(name).cloned() {
-            Some(room) => (is_alive || is_open) && self.merge_room(context, &room, header),
+            Some(_) if !(is_alive || is_open) => false,
+            Some(room)
+                if room.sid != header.sid && self.held_room(RoomHash::of(name)).is_none() =>
+            {
+                self.replace_copy(context, from, header)
+            }
+            Some(room) => self.merge_room(context, &room, header),
             None if !(is_alive || is_open && is_requested())
                 || self.rooms.len() >= limit::ROOMS_MAX =>
             {
@@ -389,6 +395,35 @@ impl State {
                 true
             }
         }
+    }
+
+    /// Gives a copy the sid and settings of its oldest source. A merge could keep those of an earlier room with
+    /// this name, which the holders would get when this region becomes one.
+    fn replace_copy(
+        &mut self,
+        context: &mut Context<'_>,
+        from: &Region,
+        header: &RoomHeader,
+    ) -> bool {
+        let name = &header.name;
+        let mut older = self
+            .regions
+            .holders(RoomHash::of(name))
+            .into_iter()
+            .take_while(|holder| *holder != from);
+        if older.any(|holder| self.regions.has_part_of(holder, name)) {
+            return false;
+        }
+        let mut edit = self.edit(name, context.at);
+        edit.set_options(header.options.clone());
+        edit.room.sid = header.sid.clone();
+        edit.room.created_at = header.created_at;
+        edit.room.metadata.clone_from(&header.metadata);
+        edit.room.written = Some(Arc::new(header.stamps.clone()));
+        edit.room.services.webhooks.clear();
+        edit.push(RoomEvent::Updated);
+        edit.finish(context);
+        true
     }
 
     /// Merges another region's sid, options and metadata for a room into the local room. The older

@@ -413,21 +413,19 @@ impl Shared {
         query: &Query,
         names: &BTreeSet<RoomName>,
     ) -> Result<Vec<u8>, ApiError> {
-        let select = |state: &State| -> Vec<RoomName> {
-            let theirs = state.regions.index.get(holder).cloned().unwrap_or_default();
-            let is_theirs = |name: &&RoomName| theirs.contains_key(&RoomHash::of(name));
-            if names.is_empty() {
-                state.rooms.keys().filter(is_theirs).cloned().collect()
-            } else {
-                names.iter().filter(is_theirs).cloned().collect()
-            }
-        };
         let state = self.group.state();
-        let selected = select(&state);
+        let mut selected: Vec<_> = if names.is_empty() {
+            state.rooms.keys().collect()
+        } else {
+            names.iter().collect()
+        };
+        let theirs = state.regions.index.get(holder);
+        selected
+            .retain(|name| theirs.is_some_and(|theirs| theirs.contains_key(&RoomHash::of(name))));
         // The counts include the participants of the other holders.
         let others = selected
             .iter()
-            .filter_map(|name| state.regions.sources.get(name))
+            .filter_map(|name| state.regions.sources.get(*name))
             .flatten();
         self.sessions
             .remote
@@ -437,7 +435,7 @@ impl Shared {
         let mut part = State::default();
         part.rooms = selected
             .into_iter()
-            .filter_map(|name| state.rooms.get(&name).cloned().map(|room| (name, room)))
+            .filter_map(|name| Some((name.clone(), state.rooms.get(name)?.clone())))
             .collect();
         query.run(&part)
     }

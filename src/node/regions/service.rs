@@ -8,6 +8,7 @@ use flotilla_model::State;
 use flotilla_model::agent::AgentCommand;
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::encoding::{decode_entry, encode_batch, encode_reply};
+use flotilla_model::export::Key;
 use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{NodeId, Region, Revision};
 use flotilla_model::region::RegionCommand;
@@ -127,9 +128,13 @@ impl RegionService {
             let may_be_large = !before.regions.reports.ptr_eq(&after.regions.reports);
             let encode = move || {
                 let batch = after.export_since(&before, &region)?;
+                // The index record of a closed room does no harm until the next batch.
                 let has_news = batch.changed > batch.after
                     || !batch.records.is_empty()
-                    || !batch.withdrawn.is_empty();
+                    || batch
+                        .withdrawn
+                        .iter()
+                        .any(|key| !matches!(key, Key::Index(_)));
                 Some((encode_batch(&batch), has_news))
             };
             let encoded = if may_be_large {
@@ -148,7 +153,11 @@ impl RegionService {
             if has_news || now >= heartbeat_at {
                 send(bytes.into(), parts).await?;
                 sent = Arc::clone(&state);
-                heartbeat_at = next_aligned_tick(HEARTBEAT);
+                heartbeat_at = if has_news {
+                    now + HEARTBEAT
+                } else {
+                    next_aligned_tick(HEARTBEAT)
+                };
             }
             sleep(BATCH_INTERVAL).await;
             group.expedite();
@@ -164,8 +173,7 @@ impl RegionService {
                         .await;
                 }
             };
-            // A heartbeat would carry the waiting records early.
-            let _ = timeout_at(heartbeat_at.max(records_at + INDEX_INTERVAL), changed).await;
+            let _ = timeout_at(heartbeat_at, changed).await;
         }
         Err(unavailable("this node has no leader with a majority"))
     }

@@ -170,6 +170,22 @@ fn only_the_oldest_holder_posts_the_end_of_a_room() {
 }
 
 #[test]
+fn copy_keeps_nothing_of_an_earlier_room_with_its_name() {
+    let mut sites = ring();
+    sites[0].done(metadata("earlier"));
+    converge(&mut sites);
+    sites[0].done(leave("r", "a"));
+    pass(&mut sites[..1], 20_000);
+    sites[0].done(Command::CreateRoom(CreateRoom {
+        sid: "RM_new".into(),
+        ..create("r")
+    }));
+    converge(&mut sites);
+    let copy = &sites[1].state.rooms[&RoomName::from("r")];
+    assert_eq!((copy.sid.as_str(), copy.metadata.as_str()), ("RM_new", ""));
+}
+
+#[test]
 fn rooms_created_at_the_same_time_merge() {
     let mut sites = ring();
     sites[0].done(join("s", "a", 1));
