@@ -96,6 +96,10 @@ pub(crate) struct Options {
     /// saturates two slow CPUs.
     #[arg(long = "hears", default_value_t = CLIENTS.subscriptions)]
     subscriptions: usize,
+    /// The value of `cluster.backup_regions` on all nodes. The clients of `nyc` fail over to `sin`, so `fra,nyc`
+    /// makes them resume through a region that is not the backup.
+    #[arg(long, value_delimiter = ',', default_value = "sin,fra")]
+    backups: Vec<String>,
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/regions.json")]
     json: PathBuf,
@@ -112,7 +116,7 @@ struct Wan {
 
 impl Wan {
     /// Connects the namespaces and starts the nodes.
-    fn start(names: Names, clients: usize) -> Result<(Self, Cluster)> {
+    fn start(names: Names, clients: usize, backups: &[String]) -> Result<(Self, Cluster)> {
         let mut namespaces = vec![(names.switch(), vec![Host::HARNESS])];
         namespaces.extend((1..=NODES).map(|id| (names.node(id), vec![Host::node(id)])));
         namespaces
@@ -135,8 +139,12 @@ impl Wan {
                 ..spec(names, id)
             })
         });
-        let cluster =
-            block_in_place(|| Cluster::start_at(&specs.collect::<Vec<_>>(), &spread(json!({}))))?;
+        let cluster = block_in_place(|| {
+            Cluster::start_at(
+                &specs.collect::<Vec<_>>(),
+                &spread(json!({ "cluster": { "backup_regions": backups } })),
+            )
+        })?;
         Ok((Self { emulator, _delay }, cluster))
     }
 
@@ -158,7 +166,7 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
     let Some(names) = options.lab.map(Names) else {
         return lab::reexec_emulated(NODES, CLIENTS.clients()).await;
     };
-    let (wan, cluster) = Wan::start(names, CLIENTS.clients())?;
+    let (wan, cluster) = Wan::start(names, CLIENTS.clients(), &options.backups)?;
     let client_mix = ClientMix {
         subscriptions: options.subscriptions,
         ..CLIENTS

@@ -576,7 +576,7 @@ const KEYS: &[Key] = &[
         "cluster.backup_regions",
         "list of names",
         "[]",
-        "Regions that may keep the copy of this region's rooms, best first. Empty means the nearest. Use the same value on all its nodes.",
+        "The only regions that may keep the copy of this region's rooms, best first. Empty means the nearest. Use the same value on all its nodes.",
     )),
     node(
         "cluster.region_failure_detection",

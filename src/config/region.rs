@@ -80,3 +80,21 @@ impl RegionConfig {
         Ok(self)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_regions_may_include_the_own_region_but_not_only_it() {
+        let backups = |names: &[&str]| {
+            let config = RegionConfig::new(None, Vec::new(), None)?;
+            config
+                .with_backups("fra", names.iter().map(ToString::to_string).collect())
+                .map(|config| config.backups)
+        };
+        assert_eq!(backups(&["fra", "nyc"]).expect("is valid"), ["nyc".into()]);
+        let error = backups(&["fra"]).expect_err("is refused").to_string();
+        assert!(error.contains("cluster.backup_regions") && error.contains("own region `fra`"));
+    }
+}

@@ -336,9 +336,8 @@ fn may_have_lost(state: &State, region: &Region, record: &Record) -> bool {
             .get(room)
             .is_none_or(|room| !webhooks.is_subset(&room.services.webhooks)),
         Record::Worker(id, worker) => state.agents.workers.get(id) != Some(worker),
-        Record::Node(_) => true,
+        Record::Node(_) | Record::Report(_) => true,
         Record::Region(..)
-        | Record::Report(_)
         | Record::Tombstone(..)
         | Record::Revocation(..)
         | Record::Index(..)

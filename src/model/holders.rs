@@ -129,8 +129,16 @@ impl Regions {
     /// Returns the state of the copy of the rooms of `region`, by the last reports.
     #[must_use]
     pub fn backup_state(&self, region: &Region) -> BackupState {
+        // The copy of a silent region's rooms is as good as the region that has it.
+        let works = |backup| {
+            if self.is_silent(region) {
+                self.serves(backup) && !self.is_silent(backup)
+            } else {
+                self.can_back_up(backup, region)
+            }
+        };
         match self.backup(region) {
-            Some(backup) if self.can_back_up(backup, region) => {
+            Some(backup) if works(backup) => {
                 if self.is_copied(region) {
                     BackupState::Complete
                 } else {
@@ -245,7 +253,7 @@ impl State {
             .collect()
     }
 
-    /// Returns the region that counts a room's seats, posts its expiry and adopts its orphaned dispatches.
+    /// Returns the region that counts a room's seats and adopts its orphaned dispatches.
     /// That is its oldest holder, or that holder's backup region, whichever serves. Returns `None` if no region
     /// holds the room, as in a single-region cluster.
     #[must_use]

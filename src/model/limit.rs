@@ -78,8 +78,10 @@ pub const REGIONS_MAX: usize = 32;
 /// How long another region's participant is kept after that region stops exporting it. The
 /// participant may be moving to a third region.
 pub const WITHDRAWN_MS: u64 = 20_000;
-/// How long a region holds a room that it no longer uses, or that has closed while others hold it.
+/// How long a region holds a room that it no longer uses.
 pub const HOLD_MS: u64 = 30_000;
+/// How long a hold lasts without its room: before the import, or after the room's end.
+pub const EMPTY_HOLD_MS: u64 = 5_000;
 /// How long a join in progress reserves a slot under the room's `max_participants` limit.
 pub const SEAT_MS: u64 = 10_000;
 /// Lifetime of the tombstone of an ended session or a deleted room.

@@ -10,7 +10,7 @@ use flotilla_model::command::{Command, Outcome, Rejection, Reply};
 use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
 use flotilla_model::room::Room;
-use flotilla_raft::{ProposeError, ReadError};
+use flotilla_raft::ProposeError;
 use flotilla_signal::proto::ParticipantInfo;
 use flotilla_signal::session::CommitError;
 use futures_util::future::join_all;
@@ -86,17 +86,11 @@ impl Executor {
         Self { remote, audience }
     }
 
-    /// Returns the state after a linearizable read of `room`. A room that only other regions have is imported.
+    /// Imports `room` if only other regions have it. The server API forwards its calls instead.
     ///
     /// # Errors
-    /// The region has no quorum.
-    pub async fn read(&self, room: &RoomName) -> Result<Arc<State>, ReadError> {
-        self.import(room).await;
-        self.remote.read_room(room).await
-    }
-
-    /// Imports `room` if only other regions have it. The server API forwards its calls instead.
-    pub async fn import(&self, room: &RoomName) {
+    /// Those regions do not answer.
+    pub async fn import(&self, room: &RoomName) -> Result<(), ProposeError> {
         let state = self.remote.group.state();
         if state.is_held_elsewhere(room)
             || !state.rooms.contains_key(room)
@@ -107,8 +101,9 @@ impl Executor {
                     .having(RoomHash::of(room))
                     .is_empty()
         {
-            self.remote.import_room(room).await;
+            self.remote.import_for_command(room).await?;
         }
+        Ok(())
     }
 
     /// Asks the audience nodes of `room` for the viewer with this identity.

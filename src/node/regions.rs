@@ -8,13 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::holders::{concerned, contacts, room_of, standing_links};
+use flotilla_control::holders::{
+    concerned, contacts, is_out_of_reach, room_of, standing_links, substitutes,
+};
 use flotilla_model::State;
 use flotilla_model::command::{Command, Join, LoggedCommand, Rejection, Reply};
 use flotilla_model::encoding::{decode_reply, encode_entry};
 use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{NodeId, Region, RequestId, Revision, RoomName, UnixMillis};
-use flotilla_model::limit::HOLD_MS;
+use flotilla_model::limit::EMPTY_HOLD_MS;
 use flotilla_model::region::RegionCommand;
 use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Group, Lane, PeerChannel, ProposeError, ReadError};
@@ -131,10 +133,10 @@ impl Remote {
             .await
     }
 
-    /// Makes this region a holder of a room for at least 15 s. Does nothing without a quorum.
+    /// Makes this region a holder of a room for at least 2.5 s. Does nothing without a quorum.
     pub async fn hold(&self, room: &RoomName, is_announced: bool) {
         let state = self.group.state();
-        let until = self.group.time().after(HOLD_MS / 2);
+        let until = self.group.time().after(EMPTY_HOLD_MS / 2);
         let hold = state.regions.holds.get(&RoomHash::of(room));
         if is_announced || hold.is_none_or(|hold| hold.release_at.is_some_and(|at| at < until)) {
             let command = RegionCommand::Hold {
@@ -180,12 +182,52 @@ impl Remote {
         .await
     }
 
-    /// Imports the room to which `command` moves or forwards a participant.
-    async fn import_destination(&self, command: &Command) {
-        if let Command::MoveParticipant { destination, .. }
-        | Command::ForwardParticipant { destination, .. } = command
+    /// Imports a room for a command. The backup region of an unreachable holder becomes a holder, so that it
+    /// exports the room's settings.
+    ///
+    /// # Errors
+    /// The room may exist in regions that do not answer.
+    pub async fn import_for_command(&self, name: &RoomName) -> Result<(), ProposeError> {
+        let began = Instant::now();
+        let mut answers = self.import_room(name).await;
+        let state = self.group.state();
+        if !state.is_held_elsewhere(name) {
+            return Ok(());
+        }
+        for backup in substitutes(&state, name, |holder| answers.contains(holder)) {
+            let hold = RegionCommand::Hold {
+                room: name.clone(),
+                is_announced: true,
+            };
+            if let Ok((_, changed)) = self
+                .propose_in(&state, backup, new_request(), hold.into())
+                .await
+            {
+                self.has_imported(backup, changed, Instant::now() + CALL_TIMEOUT)
+                    .await;
+                answers = self.import_room(name).await;
+            }
+        }
+        let state = self.group.state();
+        if state.rooms.contains_key(name)
+            || !is_out_of_reach(&state, name, |region| answers.contains(region))
         {
-            self.import_room(&destination.name).await;
+            return Ok(());
+        }
+        Err(ProposeError::NoLeader {
+            waited: began.elapsed(),
+            reason: format!("the regions that have room {name} do not respond"),
+        })
+    }
+
+    /// Imports the room to which `command` moves or forwards a participant.
+    async fn import_destination(&self, command: &Command) -> Result<(), ProposeError> {
+        match command {
+            Command::MoveParticipant { destination, .. }
+            | Command::ForwardParticipant { destination, .. } => {
+                self.import_for_command(&destination.name).await
+            }
+            _ => Ok(()),
         }
     }
 
@@ -292,7 +334,7 @@ impl Remote {
             return self.propose_here(request, command).await;
         }
         let begun = Instant::now();
-        self.import_destination(&command).await;
+        self.import_destination(&command).await?;
         for attempt in 0..ATTEMPTS_MAX {
             // The leader may be holding back the index record of a new holder.
             let _ = timeout(CALL_TIMEOUT, self.group.read()).await;

@@ -302,7 +302,9 @@ fn mirror_retries_only_the_records_that_the_local_state_has_lost() {
     assert_eq!(retry(&mut sites[1]), 0);
     let unsettled = &sites[1].mirrors[&name].unsettled;
     assert!(
-        unsettled.iter().all(|key| matches!(key, Key::Node(_))),
+        unsettled
+            .iter()
+            .all(|key| matches!(key, Key::Node(_) | Key::Report)),
         "{unsettled:?}"
     );
 

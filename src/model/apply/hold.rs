@@ -11,10 +11,10 @@ use crate::deadline::Due;
 use crate::export::RoomHeader;
 use crate::holders::{Hold, RoomHash};
 use crate::id::{Region, RoomName, UnixMillis};
-use crate::limit::HOLD_MS;
+use crate::limit::{EMPTY_HOLD_MS, HOLD_MS};
 use crate::map::{changes, nested_changes};
 use crate::participant::LeaveReason;
-use crate::region::RegionCommand;
+use crate::region::{RegionCommand, Report};
 use crate::room::Room;
 
 impl State {
@@ -49,8 +49,8 @@ impl State {
             None => *command != Command::Expire,
         };
         for name in &names {
-            let has_closed = before.rooms.contains_key(name) && !self.rooms.contains_key(name);
-            let hold = self.next_hold(context.at, name, &own, (is_write, has_closed));
+            let had_room = before.rooms.contains_key(name);
+            let hold = self.next_hold(context.at, name, &own, (is_write, had_room));
             if hold.is_none()
                 && self.rooms.contains_key(name)
                 && !self.regions.sources.contains_key(name)
@@ -90,7 +90,7 @@ impl State {
         at: UnixMillis,
         name: &RoomName,
         own: &Region,
-        (is_write, has_closed): (bool, bool),
+        (is_write, had_room): (bool, bool),
     ) -> Option<Hold> {
         let regions = &self.regions;
         let hash = RoomHash::of(name);
@@ -102,10 +102,18 @@ impl State {
             None => return None,
         };
         let holders = regions.holders(hash);
-        // With other holders, a hold outlasts its room. They thereby agree on who posts `room_finished`.
-        if has_closed && hold.readers.is_empty() && holders.iter().all(|holder| *holder == own) {
+        // The oldest holder outlasts the room, so that no other posts `room_finished` too. So does one that
+        // deletes it, so that its backup region can pass the tombstone on.
+        let is_shared = !hold.readers.is_empty() || holders.iter().any(|holder| *holder != own);
+        if had_room && room.is_none() && !(is_shared && (is_write || holders.first() == Some(&own)))
+        {
             return None;
         }
+        let renewed = Some(at.after(if room.is_some() {
+            HOLD_MS
+        } else {
+            EMPTY_HOLD_MS
+        }));
         let workers = room.into_iter().flat_map(|room| self.worker_nodes(room));
         hold.readers.extend(
             workers
@@ -126,10 +134,10 @@ impl State {
         };
         hold.release_at = match hold.release_at {
             _ if is_kept => None,
-            _ if is_write || has_closed => Some(at.after(HOLD_MS)),
+            _ if is_write || had_room != room.is_some() => renewed,
             Some(due) if at < due => Some(due),
             Some(_) if may_release() => return None,
-            _ => Some(at.after(HOLD_MS)),
+            _ => renewed,
         };
         Some(hold)
     }
@@ -305,6 +313,38 @@ impl State {
                 self.regions.index.remove(&region);
             }
         }
+    }
+
+    /// Learns from the report of `backup` that silent regions have made it their backup region. This region
+    /// has missed that, so its own copies of their rooms are outdated. Returns whether anything was new.
+    pub(super) fn learn_backups(&mut self, backup: &Region, report: &Report) -> bool {
+        let mut is_change = false;
+        for (region, term) in &report.copies {
+            let known = self
+                .regions
+                .reports
+                .get(region)
+                .cloned()
+                .unwrap_or_default();
+            if !self.regions.is_silent(region)
+                || known.backup_term >= *term
+                || self.region(region).is_err()
+            {
+                continue;
+            }
+            let newer = Report {
+                backup: Some(backup.clone()),
+                backup_term: *term,
+                former_backup: None,
+                ..Report::clone(&known)
+            };
+            self.regions.reports.insert(region.clone(), Arc::new(newer));
+            for name in self.regions.sources.clone().keys() {
+                self.remove_source(name, region);
+            }
+            is_change = true;
+        }
+        is_change
     }
 
     /// Marks a changed room for its replicas, and any room for its new replicas.

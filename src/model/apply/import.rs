@@ -96,7 +96,7 @@ impl State {
                     .regions
                     .reports
                     .insert(from.clone(), Arc::clone(report));
-                before.as_ref() != Some(report)
+                self.learn_backups(from, report) || before.as_ref() != Some(report)
             }
             Record::Node(node) => node.region == *from && self.import_node(context, node),
             Record::Tombstone(subject, tombstone) => {
@@ -362,12 +362,11 @@ impl State {
             && ended.is_none_or(|ended| header.created_at > ended.created_at);
         // A new holder needs the creator's dispatches at once, even if all clients are in third regions.
         let is_requested = || {
-            let mut newer = self
-                .regions
+            self.regions
                 .holders(RoomHash::of(name))
                 .into_iter()
-                .skip_while(|holder| *holder != from);
-            newer.any(|holder| Some(holder) == self.regions.own_name())
+                .skip(1)
+                .any(|holder| Some(holder) == self.regions.own_name())
         };
         match self.rooms.get(name).cloned() {
             Some(_) if !(is_alive || is_open) => false,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::{Context, State, done};
 use crate::command::{Command, Rejection, Reply};
 use crate::event::{Event, RoomEvent};
+use crate::holders::RoomHash;
 use crate::id::{Identity, ParticipantSid, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::participant::{Participant, ParticipantState};
@@ -124,6 +125,13 @@ impl State {
                 Some(home) == self.regions.own_name() || self.regions.is_silent(home)
             })
         };
+        // A holder that is out of service still withdraws its room, perhaps before the copy expires.
+        let posts_expiry = || match self.regions.holders(RoomHash::of(room)).first() {
+            Some(oldest) if !self.regions.is_silent(oldest) => {
+                Some(*oldest) == self.regions.own_name()
+            }
+            _ => is_home(),
+        };
         let is_reported = |one: &Participant| {
             one.presence.imported_from.is_none() && one.state == ParticipantState::Active
         };
@@ -134,7 +142,7 @@ impl State {
             RoomEvent::Closed(_) if matches!(command, Command::DeleteRoom { .. }) => {
                 vec![Notice::RoomDeleted]
             }
-            RoomEvent::Closed(_) if *command == Command::Expire && is_home() => {
+            RoomEvent::Closed(_) if *command == Command::Expire && posts_expiry() => {
                 vec![Notice::RoomExpired]
             }
             // This arm matches only participants forwarded from another room, which are already

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use flotilla_control::holders::{is_out_of_reach, substitutes};
 use flotilla_model::State;
@@ -26,8 +26,8 @@ use crate::mesh::Unreachable;
 use crate::regions::Answers;
 
 /// The header that says what the receiver of a forwarded client must have: [`ROOM`] or [`PARTICIPANT`].
-const EXPECTS: &str = "flotilla-expects";
-const ROOM: &str = "room";
+pub(super) const EXPECTS: &str = "flotilla-expects";
+pub(super) const ROOM: &str = "room";
 const PARTICIPANT: &str = "participant";
 /// The header with the region whose rooms a forwarded `ListRooms` asks for.
 const HOLDER: &str = "flotilla-holder";
@@ -99,8 +99,11 @@ impl Shared {
         }
         let is_refused = connect.parameters.reconnect.is_none() && !self.is_open()
             || connect.claims.check_revocation(&state).is_err();
-        if is_refused || request.uri.path().ends_with("/validate") {
+        if is_refused {
             return None;
+        }
+        if request.uri.path().ends_with("/validate") {
+            return self.validate_room(connect, request).await;
         }
         let response = self.find_room(connect, request, body).await;
         request.headers.remove(EXPECTS);
@@ -117,6 +120,26 @@ impl Shared {
                 .insert(EXPECTS, HeaderValue::from_static(ROOM));
         }
         response
+    }
+
+    /// Lets a region with the room answer a validation, if the client may not create the room.
+    async fn validate_room(&self, connect: &Connect, request: &mut Parts) -> Option<Response> {
+        if rtc::may_create(self, connect) {
+            return None;
+        }
+        request.headers.remove(header::CONTENT_LENGTH);
+        request
+            .headers
+            .insert(EXPECTS, HeaderValue::from_static(ROOM));
+        let response = self
+            .call_in_other_region(
+                &rtc::room_of(connect),
+                CallKind::default(),
+                request,
+                &Bytes::new(),
+            )
+            .await;
+        response.unwrap_or_else(|error| Some(text(503, error.msg)))
     }
 
     async fn has_expected(&self, connect: &Connect, request: &Parts) -> bool {
@@ -499,7 +522,7 @@ impl Shared {
 }
 
 /// What the routing of an API call depends on.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct CallKind {
     is_write: bool,
     /// How long the call may wait for a client.

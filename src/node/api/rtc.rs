@@ -151,11 +151,7 @@ pub(super) fn parse(
 /// Checks that the room exists, and that this node accepts the client.
 pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpError> {
     let room = room_of(&connect);
-    let state = shared.group.state();
-    if !may_create(shared, &connect)
-        && !state.rooms.contains_key(&room)
-        && !state.is_held_elsewhere(&room)
-    {
+    if !may_create(shared, &connect) && !shared.group.state().rooms.contains_key(&room) {
         return Err(HttpError {
             status: 404,
             text: Rejection::RoomNotFound.to_string(),

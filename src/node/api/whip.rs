@@ -32,6 +32,7 @@ use tower_http::cors::CorsLayer;
 
 use super::body::BodyError;
 use super::forward::Forwarded;
+use super::holders::{CallKind, EXPECTS, ROOM};
 use super::{Shared, bearer, discard, header_text, rtc, text};
 use crate::executor::Durability;
 use crate::inbox::Message;
@@ -263,6 +264,32 @@ impl Target {
         }
     }
 
+    /// Passes the request to another region, if only others have the session's room.
+    async fn serve_in_other_region(
+        &self,
+        shared: &Shared,
+        parts: &mut Parts,
+        body: Bytes,
+    ) -> Result<Option<Response>, HttpError> {
+        let state = shared.group.state();
+        if state.regions.own.is_none()
+            || state.rooms.contains_key(&self.room)
+            || !may_forward(parts)
+        {
+            return Ok(None);
+        }
+        if !state.is_held_elsewhere(&self.room) {
+            shared.unknown_sessions.take()?;
+        }
+        parts
+            .headers
+            .insert(EXPECTS, HeaderValue::from_static(ROOM));
+        let response = shared
+            .call_in_other_region(&self.room, CallKind::default(), parts, &body)
+            .await;
+        response.map_err(|error| HttpError::unavailable(error.msg))
+    }
+
     /// Finds the session without a write to the log.
     async fn locate(&self, shared: &Shared, parts: &Parts) -> Result<Location, HttpError> {
         let known = || {
@@ -284,9 +311,8 @@ impl Target {
                 return is_meant.then_some(Location::Home(one.home));
             }
             let node = self.node?;
-            let may_ask = node != shared.node
-                && room.audience_nodes().contains(&node)
-                && parts.extensions.get::<Forwarded>().is_none();
+            let may_ask =
+                node != shared.node && room.audience_nodes().contains(&node) && may_forward(parts);
             may_ask.then_some(Location::AudienceNode(node))
         };
         if let Some(location) = known() {
@@ -294,7 +320,7 @@ impl Target {
         }
         shared.unknown_sessions.take()?;
         // This node may not have applied the join yet.
-        let _ = timeout(PATCH_TIMEOUT, shared.sessions.executor.read(&self.room)).await;
+        let _ = timeout(PATCH_TIMEOUT, shared.sessions.remote.read_room(&self.room)).await;
         known().ok_or_else(unknown_session)
     }
 }
@@ -313,8 +339,14 @@ async fn forward(
     parts: &mut Parts,
     body: Body,
 ) -> Result<Response, HttpError> {
+    parts.headers.remove(EXPECTS);
     let response = shared.forwarding.send(node, parts, body).await;
     response.map_err(|_| HttpError::unavailable("the session's node does not respond"))
+}
+
+/// Whether a request comes from a client, or from a region that lacks its room and so knows no node for it.
+fn may_forward(parts: &Parts) -> bool {
+    parts.extensions.get::<Forwarded>().is_none() || parts.headers.contains_key(EXPECTS)
 }
 
 fn unknown_session() -> HttpError {
@@ -322,8 +354,14 @@ fn unknown_session() -> HttpError {
 }
 
 async fn delete(shared: &Shared, target: Target, parts: &mut Parts) -> Result<Response, HttpError> {
+    parts.headers.remove(header::CONTENT_LENGTH);
+    if let Some(response) = target
+        .serve_in_other_region(shared, parts, Bytes::new())
+        .await?
+    {
+        return Ok(response);
+    }
     if let Location::AudienceNode(node) = target.locate(shared, parts).await? {
-        parts.headers.remove(header::CONTENT_LENGTH);
         return forward(shared, node, parts, Body::empty()).await;
     }
     let leave = Command::Leave {
@@ -369,9 +407,15 @@ async fn patch(
             Err(_) => Err(HttpError::unavailable("the session does not respond")),
         };
     }
+    if let Some(response) = target
+        .serve_in_other_region(shared, parts, fragment.clone().into())
+        .await?
+    {
+        return Ok(response);
+    }
     let (Location::Home(node) | Location::AudienceNode(node)) =
         target.locate(shared, parts).await?;
-    if node == shared.node || parts.extensions.get::<Forwarded>().is_some() {
+    if node == shared.node || !may_forward(parts) {
         return Err(unknown_session());
     }
     forward(shared, node, parts, fragment.into()).await

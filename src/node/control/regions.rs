@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use flotilla_control::backup_region;
 use flotilla_control::mirror::{BatchError, Mirror};
 use flotilla_control::regions::{Observations, RegionDetector};
 use flotilla_model::State;
@@ -94,10 +95,24 @@ impl RegionLeader {
         let mut detector =
             RegionDetector::new(Instant::now(), self.detection, self.profile.clone())
                 .with_backups(self.backups.clone());
+        let mut backup_problem = None;
         let mut importers: BTreeMap<Region, Importer> = BTreeMap::new();
         let mut interval = aligned_interval(TICK_INTERVAL);
         while self.leading_term() == Some(term) {
             let state = self.remote.group.state();
+            // A new region has yet to choose its first backup region.
+            let has_chosen = state
+                .regions
+                .own_name()
+                .is_some_and(|own| state.regions.backup(own).is_some());
+            let problem = backup_region::problem(&state.regions);
+            if let Some(problem) = &problem
+                && has_chosen
+                && backup_problem.is_none()
+            {
+                warn!("{problem}");
+            }
+            backup_problem = problem;
             importers.retain(|name, importer| {
                 let is_running = importer.last_batch.has_changed().is_ok();
                 is_running
@@ -178,7 +193,7 @@ fn log(command: &RegionCommand) {
             status: RegionStatus::Lost,
             ..
         } => {
-            warn!(%region, "a majority of the regions does not hear this one; it is lost");
+            warn!(%region, "a region is lost, because a majority of the regions does not hear it");
         }
         RegionCommand::SetStatus { region, .. } => info!(%region, "the region serves again"),
         RegionCommand::Evict(region) => {

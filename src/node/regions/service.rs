@@ -295,7 +295,10 @@ impl Regions for RegionService {
         {
             Err(rejection.into())
         } else {
-            self.remote.import_destination(&entry.command).await;
+            self.remote
+                .import_destination(&entry.command)
+                .await
+                .map_err(unavailable)?;
             let proposal = self.remote.propose_here(entry.request, entry.command);
             proposal.await.map(|(reply, _)| reply)
         };

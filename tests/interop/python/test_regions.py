@@ -1,6 +1,6 @@
 """Rooms whose data is in only some of four regions. Each room begins in `sin`, whose backup region is `fra`.
 
-`nyc` and `syd` have only its index record. The tests share one cluster, and the last one kills regions.
+`nyc` and `syd` have only its index record. The tests share one cluster, and the last of those kills regions.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from test_agents import BareWorker, listed_job
 from test_audience import others, sid, until_equal, viewer
 from test_guarantees import Switch
 from test_ingress import State, await_status, create_ingress
-from whip import create, participants, send
+from whip import RESTART, create, participants, send
 
 PORT = free_port()
 FRA, NYC, SIN, SYD = 1, 2, 3, 4
@@ -61,10 +61,12 @@ def holders(cluster, room):
 def regions_storing(cluster, text):
     """Returns the regions that have `text` in a file of their data directory."""
 
-    def stores(node):
-        return any(text.encode() in path.read_bytes() for path in (node.folder / "data").rglob("*") if path.is_file())
+    def has_text(path):
+        # The store replaces files while it runs.
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError):
+            return text.encode() in path.read_bytes()
 
-    return [node.region for node in cluster.nodes if stores(node)]
+    return [node.region for node in cluster.nodes if any(map(has_text, (node.folder / "data").rglob("*")))]
 
 
 async def call(cluster, node, method, room, **body):
@@ -193,7 +195,9 @@ def test_stream_is_listed_and_ended_from_other_regions(cluster, room):
             info = await create_ingress(nyc, room)
             created = await create(f"{cluster.url(SIN)}/w/{info.stream_key}", None)
             await await_status(nyc, room, State.ENDPOINT_BUFFERING)
-            assert (await send("DELETE", cluster.url(SYD) + created.headers["Location"])).status == 200
+            resource = cluster.url(SYD) + created.headers["Location"]
+            assert (await send("PATCH", resource, None, RESTART, If_Match="*")).status == 200
+            assert (await send("DELETE", resource)).status == 200
             await await_status(nyc, room, State.ENDPOINT_INACTIVE)
 
     run(scenario)
@@ -218,8 +222,9 @@ def test_frozen_region_delays_no_change_of_a_room_that_it_lacks(cluster, room):
 
 def test_clients_of_a_killed_region_resume_through_one_that_is_not_its_backup(cluster, room):
     async def scenario(_):
-        empty, lost = f"{room}-empty", f"{room}-lost"
-        for name in empty, lost:
+        empty, lost, lobby, stream = (f"{room}-{suffix}" for suffix in ("empty", "lost", "lobby", "stream"))
+        session = (await create(f"{cluster.url(SIN)}/whip/v1", token(stream, "obs"))).headers["Location"]
+        for name in empty, lost, lobby:
             await call(cluster, SIN, "CreateRoom", name, name=name, metadata="agenda")
         async with failing_over(cluster, room, "anna", SIN, SYD) as anna, failing_over(cluster, room, "ben", SIN, NYC) as ben:
             await anna.publish_tone(440)
@@ -233,6 +238,10 @@ def test_clients_of_a_killed_region_resume_through_one_that_is_not_its_backup(cl
             assert not anna.named("participant_disconnected") + ben.named("participant_disconnected")
         async with together(Client(cluster.url(SYD), empty, "carl")) as (carl,), server_api(cluster.url(SYD)) as syd:
             assert carl.room.metadata == "agenda" and {room, empty, lost} <= set(await counts(syd))
+        async with together(Client(cluster.url(SYD), f"{room}-local", "eva")) as (eva,), server_api(cluster.url(SYD)) as syd:
+            await syd.room.move_participant(api.MoveParticipantRequest(room=eva.room_name, identity="eva", destination_room=lobby))
+            assert [one["metadata"] for one in cluster.admin("rooms", node=SYD)["rooms"] if one["name"] == lobby] == ["agenda"]
+        assert (await send("DELETE", cluster.url(SYD) + session, token(stream, "obs"))).status == 200
 
         # With its holder and that holder's backup region, a room is out of reach.
         cluster.node(FRA).kill()
@@ -247,6 +256,19 @@ def test_clients_of_a_killed_region_resume_through_one_that_is_not_its_backup(cl
     run(scenario)
 
 
+def test_validation_finds_a_room_of_another_region_only_while_it_exists(room):
+    async def scenario(cluster):
+        for method, status in ("CreateRoom", 200), ("DeleteRoom", 404):
+            assert (await call(cluster, FRA, method, room, name=room))[0] == 200
+            assert (await cluster.get(SIN, f"/rtc/validate?access_token={token(room, 'anna')}"))[0] == status
+
+    settings = {"cluster": {"backup_regions": ["fra", "nyc"]}, "room": {"auto_create": False}}
+    with Cluster.running(regions=["fra", "nyc", "sin"], settings=settings) as cluster:
+        asyncio.run(scenario(cluster))
+        for node in cluster.nodes:
+            node.kill()
+
+
 @pytest.mark.long
 def test_fifteen_regions_carry_calls_and_the_clients_of_a_killed_one_keep_their_sids():
     async def scenario(cluster):
@@ -257,8 +279,9 @@ def test_fifteen_regions_carry_calls_and_the_clients_of_a_killed_one_keep_their_
             for number in range(1, 16):
                 pair = [failing_over(cluster, f"call-{number}-", name, number, then) for name, then in zip(("anna", "ben"), strangers)]
                 anna, ben = [await stack.enter_async_context(one) for one in pair]
-                await anna.publish_tone(440)
-                await until(lambda: ben.hears("anna", 440), TIMEOUT, f"the call in region {number} runs")
+                # One process cannot analyse fifteen audio streams on two cores.
+                await anna.publish_counter(width=160, height=90, fps=3)
+                await until(lambda: ben.sees_motion("anna", 2), TIMEOUT, f"the call in region {number} runs")
                 calls.append((anna, ben))
             anna, ben = calls[0]
             assert set(regions_storing(cluster, anna.room_name)) == {"r1", backup}
@@ -266,8 +289,8 @@ def test_fifteen_regions_carry_calls_and_the_clients_of_a_killed_one_keep_their_
             cluster.node(1).kill()
             await until(lambda: anna.named("reconnected") and ben.named("reconnected"), TIMEOUT, "both clients resume")
             for _, listener in calls:
-                listener.pitches.clear()
-            await until(lambda: all(listener.hears("anna", 440) for _, listener in calls), TIMEOUT, "all calls continue")
+                listener.counters.clear()
+            await until(lambda: all(listener.sees_motion("anna") for _, listener in calls), TIMEOUT, "all calls continue")
             assert {name: one.sid for name, one in (await participants(cluster.url(15), anna.room_name)).items()} == sids
             assert not [client for pair in calls for client in pair if client.named("participant_disconnected")]
             async with server_api(cluster.url(15)) as server:

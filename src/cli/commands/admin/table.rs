@@ -386,7 +386,7 @@ pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
         "region",
         "status",
         "term",
-        "nodes",
+        "node ids",
         "leader",
         "rooms",
         "participants",
@@ -400,11 +400,12 @@ pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
     ]);
     let own = response.regions.iter().find(|region| region.own);
     for region in &response.regions {
+        let is_silent = own.is_some_and(|own| own.silent.contains(&region.name));
         let round_trip = own.and_then(|own| own.round_trips_ms.get(&region.name));
         let nodes: Vec<_> = region.nodes.iter().map(ToString::to_string).collect();
         let cells = vec![
             format!("{}{}", region.name, if region.own { " (here)" } else { "" }),
-            region_status(region.status()),
+            region_status(region.status()) + if is_silent { " (silent)" } else { "" },
             region.term.to_string(),
             nodes.join(" "),
             or_unknown(region.leader),

@@ -186,6 +186,40 @@ fn copy_keeps_nothing_of_an_earlier_room_with_its_name() {
 }
 
 #[test]
+fn region_out_of_service_posts_the_end_of_its_rooms() {
+    let mut sites = ring();
+    sites[0].done(leave("r", "a"));
+    sites[0].done(status("r0", 1, RegionStatus::Failed));
+    converge(&mut sites);
+    pass(&mut sites, 20_000);
+    assert_eq!(
+        [0, 1].map(|at| queued(&sites[at].state, "all").contains("room_finished")),
+        [true, false]
+    );
+}
+
+#[test]
+fn replaced_backup_region_drops_its_copies_although_their_holder_is_silent() {
+    let mut sites = ring();
+    // While `r1` was down, `r0` chose `r2`, and then failed.
+    sites[2].done(RegionCommand::Report(Report {
+        copies: [("r0".into(), 1)].into(),
+        ..Report::default()
+    }));
+    sites[1].done(RegionCommand::Report(Report {
+        silent: ["r0".into()].into(),
+        ..Report::default()
+    }));
+    replicate(&mut sites, 2, 1);
+    sites[1].done(RegionCommand::Evict("r0".into()));
+    assert!(sites[1].state.rooms.is_empty());
+    assert_eq!(
+        substitutes(&sites[1].state, &"r".into(), |_| false),
+        [&"r2".into()]
+    );
+}
+
+#[test]
 fn rooms_created_at_the_same_time_merge() {
     let mut sites = ring();
     sites[0].done(join("s", "a", 1));

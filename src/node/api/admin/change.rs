@@ -248,7 +248,7 @@ impl AdminService {
     pub(super) async fn execute(&self, command: Command) -> Result<Reply, ExecuteError> {
         let executor = Executor::new(self.remote(), self.context.audience.clone());
         if let Some(room) = command.room() {
-            executor.import(room).await;
+            executor.import(room).await?;
         }
         executor
             .execute(new_request(), command, Durability::OneRegion)

@@ -82,7 +82,8 @@ pub(super) fn room(state: &State, room: &Room) -> proto::Room {
         .into_iter()
         .map(ToString::to_string)
         .collect();
-    let copies = holders.split_off(state.regions.holders(hash).len());
+    let mut copies = holders.split_off(state.regions.holders(hash).len());
+    copies.retain(|region| !state.regions.is_unreachable(&region.as_str().into()));
     let routes: usize = room
         .routes
         .values()
