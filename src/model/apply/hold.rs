@@ -186,6 +186,35 @@ impl State {
         }
     }
 
+    /// Holds a copy that has a write which the holder `from` lacks, and which its writer no longer exports.
+    /// The holders then get that write from here. Returns whether the hold is new.
+    pub(super) fn hold_if_ahead(
+        &mut self,
+        at: UnixMillis,
+        room: &Room,
+        from: &Region,
+        header: &RoomHeader,
+    ) -> bool {
+        let name = &room.name;
+        let ours = room.stamps();
+        let settings = [
+            (&ours.options, &header.stamps.options),
+            (&ours.metadata, &header.stamps.metadata),
+        ];
+        let is_ahead = settings.into_iter().any(|(ours, theirs)| {
+            let writer = ours.writes.iter().max_by_key(|(_, at)| **at);
+            ours.rank() > theirs.rank()
+                && writer.is_some_and(|(writer, _)| {
+                    writer == from || !self.regions.has_part_of(writer, name)
+                })
+        });
+        let is_new = is_ahead && self.held_room(RoomHash::of(name)).is_none();
+        if is_new && let Some(own) = self.regions.own_name().cloned() {
+            self.put_hold(at, name, &own, Some(new_hold(name)));
+        }
+        is_new
+    }
+
     /// Stores or removes an index record. Returns whether the index has changed.
     pub(super) fn put_index(
         &mut self,

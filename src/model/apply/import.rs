@@ -369,13 +369,16 @@ impl State {
                 .any(|holder| Some(holder) == self.regions.own_name())
         };
         match self.rooms.get(name).cloned() {
-            Some(_) if !(is_alive || is_open) => false,
+            Some(room) if room.sid != header.sid && !(is_alive || is_open) => false,
             Some(room)
                 if room.sid != header.sid && self.held_room(RoomHash::of(name)).is_none() =>
             {
                 self.replace_copy(context, from, header)
             }
-            Some(room) => self.merge_room(context, &room, header),
+            Some(room) => {
+                self.merge_room(context, &room, header)
+                    | self.hold_if_ahead(context.at, &room, from, header)
+            }
             None if !(is_alive || is_open && is_requested())
                 || self.rooms.len() >= limit::ROOMS_MAX =>
             {

@@ -310,10 +310,18 @@ impl Shared {
         if request.extensions.get::<Forwarded>().is_some() {
             return Ok((!has_room).then(decline));
         }
-        // A change would make a backup region a holder, and so bring the room to a third region.
+        // A change would make a backup region a holder, and so bring the room to a third region. A region that
+        // is no replica is about to drop its copy.
+        let able = if kind.is_write {
+            state.regions.holders(hash)
+        } else {
+            state.regions.replicas(hash)
+        };
         if has_room
             && state.missing_holders(name).is_empty()
-            && (!kind.is_write || state.held_room(hash).is_some())
+            && able
+                .iter()
+                .any(|region| Some(*region) == state.regions.own_name())
         {
             return Ok(None);
         }

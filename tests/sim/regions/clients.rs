@@ -115,12 +115,17 @@ impl Simulation {
         let state = &self.regions[at].site.state;
         let holders = state.regions.other_holders(RoomHash::of(&name));
         let mut serving = at;
-        if self.regions[at].is_up() && !holders.is_empty() && !has_enough(&at) {
+        if self.regions[at].is_up()
+            && !holders.is_empty()
+            && (!has_enough(&at) || !has_waited && !state.missing_holders(&name).is_empty())
+        {
             let mut others = substitutes(state, &name, |holder| self.reaches(at, holder));
             if has_waited {
                 others.extend(holders);
             }
-            let reached = others.into_iter().filter(|other| self.reaches(at, other));
+            let reached = others
+                .into_iter()
+                .filter(|other| !has_enough(&at) && self.reaches(at, other));
             if let Some(other) = reached.map(|other| self.index_of(other)).find(has_enough) {
                 serving = other;
                 self.cover("client passed on");

@@ -203,7 +203,7 @@ impl Simulation {
         }
     }
 
-    /// Checks that the last confirmed backup region of `at` has its participants, also while a new one copies them.
+    /// Checks that the last confirmed backup region of `at` has the rooms of its clients, also while a new one copies them.
     pub(super) fn check_backup(&mut self, at: usize) -> Result<(), Violation> {
         let site = &self.regions[at].site;
         if let Some(backup) = site.state.regions.backup(&site.name)
@@ -233,27 +233,15 @@ impl Simulation {
                 && session.since + CATCH_UP_TIME < self.now
                 && !session.is_outdated
             {
-                let site = &self.regions[backup].site;
-                let has_ended = site.state.deleted_up_to(&client.room.into()).is_some()
-                    || self
-                        .history
-                        .departed
-                        .iter()
-                        .any(|(_, sid)| *sid == session.sid)
-                    || self.regions[at]
-                        .site
-                        .participant(client.room, &client.identity)
-                        .is_none_or(|one| {
-                            site.state.is_revoked(
-                                &client.room.into(),
-                                one.identities(),
-                                one.token_issued_at,
-                            )
-                        });
+                let state = &self.regions[backup].site.state;
+                let room = client.room.into();
+                let has_it = state
+                    .regions
+                    .has_part_of(&self.regions[at].site.name, &room);
                 self.check(
                     "backup",
-                    site.participant(client.room, &client.identity).is_some() || has_ended,
-                    || format!("r{backup} lacks {} of r{at}", session.sid),
+                    has_it || state.deleted_up_to(&room).is_some(),
+                    || format!("r{backup} lacks {room} of r{at}"),
                 )?;
             }
         }
@@ -295,7 +283,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Checks that writes reach the other regions within `LAG_MAX`. This bounds the data loss when
+    /// Checks that writes reach the room's other replicas within `LAG_MAX`. This bounds the data loss when
     /// a region fails.
     pub(super) fn check_lag(&mut self) -> Result<(), Violation> {
         while let Some((written, index)) = self
@@ -317,6 +305,14 @@ impl Simulation {
                 .enumerate()
                 .filter(|(to, _)| self.is_steady(session.region, *to))
             {
+                let replicas = self.regions[session.region]
+                    .site
+                    .state
+                    .regions
+                    .replicas(RoomHash::of(&client.room.into()));
+                if !replicas.contains(&&region.site.name) {
+                    continue;
+                }
                 let copy = region
                     .site
                     .participant(client.room, &client.identity)

@@ -220,6 +220,42 @@ fn replaced_backup_region_drops_its_copies_although_their_holder_is_silent() {
 }
 
 #[test]
+fn backup_region_passes_on_a_write_that_no_holder_has_any_more() {
+    let mut sites = ring();
+    join_in_r2(&mut sites, "r");
+    // `r0` is cut off from `r2`, and its part of the room ends.
+    sites[0].done(metadata("acknowledged"));
+    replicate(&mut sites, 0, 1);
+    sites[0].done(RegionCommand::Evict("r2".into()));
+    sites[0].done(leave("r", "a"));
+    pass(&mut sites[..1], 20_000);
+    pass(&mut sites[..1], HOLD_MS);
+    converge(&mut sites);
+    assert_eq!(
+        sites[2].state.rooms[&RoomName::from("r")].metadata,
+        "acknowledged"
+    );
+}
+
+#[test]
+fn holder_without_clients_changes_a_room_whose_copy_expired_in_a_partition() {
+    let mut sites = ring();
+    join_in_r2(&mut sites, "r");
+    sites[0].done(leave("r", "a"));
+    converge(&mut sites);
+    sites[1].done(RegionCommand::Report(Report {
+        silent: ["r2".into()].into(),
+        ..Report::default()
+    }));
+    sites[1].done(RegionCommand::Evict("r2".into()));
+    pass(&mut sites[1..2], 20_000);
+    converge(&mut sites);
+    sites[0].done(metadata("later"));
+    converge(&mut sites);
+    assert_eq!(sites[2].state.rooms[&RoomName::from("r")].metadata, "later");
+}
+
+#[test]
 fn rooms_created_at_the_same_time_merge() {
     let mut sites = ring();
     sites[0].done(join("s", "a", 1));

@@ -29,10 +29,6 @@ fn multi_region_simulations_satisfy_all_invariants() {
 #[test]
 fn multi_region_simulator_detects_every_injected_bug() {
     for bug in RegionBug::ALL {
-        // Try seed 87 first, because it is one of the few seeds that expose `ConflictsNotRetried`.
-        assert!(
-            bug.catch([87].into_iter().chain(0..200)).is_some(),
-            "{bug:?} was not caught"
-        );
+        assert!(bug.catch(0..200).is_some(), "{bug:?} was not caught");
     }
 }
