@@ -90,7 +90,7 @@ pub fn contacts(state: &State, node: NodeId, region: &Region) -> Vec<NodeId> {
 ///
 /// These are one contact in each region, and further ones while that one is unreachable. A region with clients
 /// in this region's rooms or copies gets all links, for relays and takeovers.
-pub fn standing_links(
+pub fn persistent_links(
     state: &State,
     node: NodeId,
     is_unreachable: impl Fn(NodeId) -> bool,

@@ -43,6 +43,8 @@ pub struct RegionDetector {
     monitored_since: BTreeMap<Region, Instant>,
     last_tick: Instant,
     round_trips_at: Instant,
+    /// The lowest RTT to each region since the last update. Higher ones include queues.
+    lowest: BTreeMap<Region, Duration>,
     /// When this region regained contact after it was declared lost.
     back_since: Option<Instant>,
     backup: BackupChooser,
@@ -61,6 +63,7 @@ impl RegionDetector {
             monitored_since: BTreeMap::new(),
             last_tick: now,
             round_trips_at: now,
+            lowest: BTreeMap::new(),
             back_since: None,
             backup: BackupChooser::default(),
             evicted: BTreeMap::new(),
@@ -189,11 +192,16 @@ impl RegionDetector {
             self.round_trips_at = now + ROUND_TRIP_INTERVAL;
         }
         for (name, measured) in &seen.round_trips {
-            let measured = u32::try_from(measured.as_millis()).unwrap_or(u32::MAX);
+            let lowest = self.lowest.entry(name.clone()).or_insert(*measured);
+            *lowest = (*lowest).min(*measured);
+            let measured = u32::try_from(lowest.as_millis()).unwrap_or(u32::MAX);
             let known = all.entry(name.clone()).or_insert(measured);
             if is_due && known.abs_diff(measured) > 5 + *known / 8 {
                 *known = measured;
             }
+        }
+        if is_due {
+            self.lowest.clear();
         }
         all
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_control::holders::{
-    concerned, contacts, is_out_of_reach, room_of, standing_links, substitutes,
+    concerned, contacts, is_out_of_reach, persistent_links, room_of, substitutes,
 };
 use flotilla_model::State;
 use flotilla_model::command::{Command, Join, LoggedCommand, Rejection, Reply};
@@ -98,12 +98,12 @@ impl Remote {
         }
     }
 
-    /// Keeps the [`standing_links`] open, and closes unused ones, until the task is dropped.
+    /// Keeps the [`persistent_links`] open, and closes unused ones, until the task is dropped.
     pub async fn maintain_links(&self) {
         let mut interval = aligned_interval(LINK_INTERVAL);
         loop {
             let mesh = &self.mesh;
-            for node in standing_links(&self.group.state(), mesh.own_id(), |node| {
+            for node in persistent_links(&self.group.state(), mesh.own_id(), |node| {
                 mesh.is_unreachable(node)
             }) {
                 mesh.use_link(node);

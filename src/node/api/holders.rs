@@ -41,7 +41,7 @@ const OUT_OF_REACH: &str = "the regions that have this room do not respond; try 
 
 /// The outcome of a request to another region.
 enum Outcome {
-    Answered(Response),
+    Response(Response),
     /// The region lacks the room or the participant.
     Declined,
     /// No node has taken the request.
@@ -50,7 +50,7 @@ enum Outcome {
     Interrupted,
 }
 
-/// Who has the rooms of one holder.
+/// The source of one holder's part of a list.
 enum Part {
     Here,
     Response(Vec<u8>),
@@ -237,7 +237,7 @@ impl Shared {
         );
         for region in regions {
             match self.send_to(region, request, body).await {
-                Outcome::Answered(response) => {
+                Outcome::Response(response) => {
                     self.metrics.connections_forwarded.inc();
                     return Some(response);
                 }
@@ -284,7 +284,7 @@ impl Shared {
                 .await
             {
                 Ok(response) if response.status() == DECLINED => return Outcome::Declined,
-                Ok(response) => return Outcome::Answered(response),
+                Ok(response) => return Outcome::Response(response),
                 Err(error) if error.is::<Unreachable>() => {}
                 Err(_) => return Outcome::Interrupted,
             }
@@ -346,7 +346,7 @@ impl Shared {
                     continue;
                 }
                 match self.send_to(region, request, body).await {
-                    Outcome::Answered(response) => return Ok(Some(response)),
+                    Outcome::Response(response) => return Ok(Some(response)),
                     Outcome::Declined => _ = declined.insert(region.clone()),
                     Outcome::Unsent => {}
                     Outcome::Interrupted => {
@@ -517,7 +517,7 @@ impl Shared {
             if Some(region) == state.regions.own_name() {
                 return Some(Part::Here);
             }
-            if let Ok(Outcome::Answered(response)) =
+            if let Ok(Outcome::Response(response)) =
                 tokio::time::timeout(LIST_TIMEOUT, self.send_to(region, &mut request, body)).await
                 && response.status() == StatusCode::OK
                 && let Ok(part) = axum::body::to_bytes(response.into_body(), usize::MAX).await

@@ -210,6 +210,23 @@ async fn no_frames_are_lost_after_a_node_is_removed_and_added_again() {
 }
 
 #[tokio::test]
+async fn link_to_another_region_exists_only_while_it_is_in_use() {
+    let mut receiver = TestNode::new(2).await;
+    let sender = Mesh::new(own(1), channels(SECRET), metrics());
+    sender.set_all_nodes(
+        &BTreeMap::new(),
+        &[(NodeId(2), receiver.address.clone())].into(),
+    );
+    for number in 0..3 {
+        assert!(sender.health().is_empty());
+        assert!(sender.send(NodeId(2), data(number), true));
+        sender.close_unused(Instant::now());
+        assert_eq!(receiver.next().await.sequence, number);
+        sender.close_unused(Instant::now() + REMOTE_LINGER);
+    }
+}
+
+#[tokio::test]
 async fn detour_reaches_a_node_through_a_third_node() {
     let mut receiver = TestNode::new(2).await;
     let carrier = TestNode::new(3).await;

@@ -231,12 +231,9 @@ def test_clients_of_a_killed_region_resume_through_one_that_is_not_its_backup(cl
             await until(lambda: ben.hears("anna", 440), TIMEOUT, "the call runs")
             sids = {client.identity: sid(client) for client in (anna, ben)}
             cluster.node(SIN).kill()
-            killed_at = time.monotonic()
-            await until(lambda: not ben.hears("anna", 440) or ben.named("reconnected"), TIMEOUT, "the audio stops")
+            await until(lambda: anna.named("reconnected") and ben.named("reconnected"), TIMEOUT, "both clients resume")
             ben.pitches.clear()
             await until(lambda: ben.hears("anna", 440), TIMEOUT, "the call continues")
-            print(f"audio is back {time.monotonic() - killed_at:.1f} s after the kill")
-            await until(lambda: anna.named("reconnected") and ben.named("reconnected"), TIMEOUT, "both clients resume")
             assert {name: one.sid for name, one in (await participants(cluster.url(SYD), room)).items()} == sids
             assert not anna.named("participant_disconnected") + ben.named("participant_disconnected")
         async with together(Client(cluster.url(SYD), empty, "carl")) as (carl,), server_api(cluster.url(SYD)) as syd:

@@ -7,7 +7,7 @@ use flotilla_model::limit::HOLD_MS;
 
 use super::*;
 use crate::backup_region::{problem, unknown_names};
-use crate::holders::{concerned, is_out_of_reach, standing_links, substitutes};
+use crate::holders::{concerned, is_out_of_reach, persistent_links, substitutes};
 use crate::regions::{Observations, RegionDetector};
 
 pub(super) fn backup(region: usize) -> RegionCommand {
@@ -230,6 +230,8 @@ fn backup_region_passes_on_a_write_that_no_holder_has_any_more() {
     sites[0].done(leave("r", "a"));
     pass(&mut sites[..1], 20_000);
     pass(&mut sites[..1], HOLD_MS);
+    replicate(&mut sites, 0, 1);
+    replicate(&mut sites, 2, 1);
     converge(&mut sites);
     assert_eq!(
         sites[2].state.rooms[&RoomName::from("r")].metadata,
@@ -362,7 +364,7 @@ fn room_is_out_of_reach_until_its_holder_and_that_holders_backup_are_lost() {
 fn node_links_to_one_contact_of_each_region_that_shares_no_client() {
     let state = &ring()[1].state;
     let links = |down| {
-        standing_links(state, NodeId(12), |node| node.0 == down)
+        persistent_links(state, NodeId(12), |node| node.0 == down)
             .into_iter()
             .map(|node| node.0)
             .collect::<Vec<_>>()
@@ -426,8 +428,8 @@ impl Leaders {
 fn nearest_region_is_the_backup_until_it_fails_or_another_is_much_nearer() {
     let mut leaders = Leaders::new(&[]);
     assert_eq!(leaders.run(4, [0, 90, 70, 80]), "r2");
-    assert_eq!(leaders.run(50, [0, 55, 70, 80]), "r2");
-    assert_eq!(leaders.run(50, [0, 90, 70, 20]), "r3");
+    assert_eq!(leaders.run(60, [0, 55, 70, 80]), "r2");
+    assert_eq!(leaders.run(60, [0, 90, 70, 20]), "r3");
     leaders.sites[0].done(status("r3", 1, RegionStatus::Failed));
     // The former backup region keeps its copy until the new one is complete.
     for (seconds, backups, state, copies) in [
