@@ -108,7 +108,7 @@ impl Change {
 /// The bandwidth estimate of one peer connection that receives video.
 pub struct Estimator {
     history: History,
-    /// Present from the first transport-cc feedback on.
+    /// Present from the first transport-cc feedback on, or from a takeover of paused video.
     controller: Option<Box<Controller>>,
     /// Whether the client has negotiated transport-cc.
     expects_feedback: bool,
@@ -456,6 +456,14 @@ impl Estimator {
 
     /// Runs the controller's timer, takes the result of a probe, and starts the next probe.
     fn update_estimate(&mut self, now: Instant) {
+        // A new home that starts with paused video sends nothing that causes feedback, so it must probe first.
+        if self.controller.is_none()
+            && self.expects_feedback
+            && self.usage.is_any_paused
+            && self.history.first_sent().is_none()
+        {
+            self.controller = Some(Controller::new(self.history.time(now), self.measured));
+        }
         let Some(controller) = &mut self.controller else {
             return;
         };

@@ -67,6 +67,29 @@ impl Call {
         router.peer_connected(now, VIEWER);
     }
 
+    /// Moves the viewer from the second node to the third, with `percent` of the rates in its checkpoint.
+    fn take_over(&mut self, percent: u32) {
+        let now = self.world.now;
+        let previous = &mut self.world.nodes[1].router;
+        let streams = previous.sent(now, VIEWER);
+        let mut bandwidth = previous.bandwidth(now, VIEWER);
+        if let Some(snapshot) = &mut bandwidth {
+            snapshot.allocated_bps = snapshot.allocated_bps / 100 * percent;
+            snapshot.estimate_bps = snapshot.estimate_bps / 100 * percent;
+        }
+        previous.remove_peer(now, VIEWER);
+        self.world.nodes[2].router.restore(now, VIEWER, streams);
+        self.world.nodes[2]
+            .router
+            .restore_bandwidth(now, VIEWER, bandwidth);
+        self.world
+            .viewers
+            .entry(VIEWER)
+            .and_modify(|(node, _)| *node = 2);
+        self.connect();
+        self.world.nodes[2].router.peer_resumed(now, VIEWER);
+    }
+
     fn viewer(&self) -> &Viewer {
         &self.world.viewers[&VIEWER].1
     }
@@ -371,24 +394,7 @@ fn viewer_behind_a_relay_keeps_its_layer_through_a_takeover() {
         let mut call = Call::with(link, 1, 3, Settings::default());
         call.run(link, 6).shows(4..6, layer);
         let now = call.world.now;
-        let previous = &mut call.world.nodes[1].router;
-        let streams = previous.sent(now, VIEWER);
-        let mut bandwidth = previous.bandwidth(now, VIEWER);
-        if let Some(snapshot) = &mut bandwidth {
-            snapshot.allocated_bps = snapshot.allocated_bps / 100 * percent;
-            snapshot.estimate_bps = snapshot.estimate_bps / 100 * percent;
-        }
-        previous.remove_peer(now, VIEWER);
-        call.world.nodes[2].router.restore(now, VIEWER, streams);
-        call.world.nodes[2]
-            .router
-            .restore_bandwidth(now, VIEWER, bandwidth);
-        call.world
-            .viewers
-            .entry(VIEWER)
-            .and_modify(|(node, _)| *node = 2);
-        call.connect();
-        call.world.nodes[2].router.peer_resumed(now, VIEWER);
+        call.take_over(percent);
         call.run(link, 6)
             .freezes_at_most(400)
             .loses_audio_at_most(0);
@@ -399,6 +405,15 @@ fn viewer_behind_a_relay_keeps_its_layer_through_a_takeover() {
         let layers = frames.map(|(_, index)| ["L", "M", "H"][usize::from(*index)]);
         assert!(layers.into_iter().all(|shown| shown == layer));
     }
+}
+
+#[test]
+fn video_that_is_paused_at_a_takeover_continues_on_a_wider_link() {
+    let mut call = Call::with(Link::of(3_000), 1, 3, Settings::default());
+    call.run(Link::of(3_000), 3);
+    call.run(Link::of(60), 5);
+    call.take_over(100);
+    call.run(Link::of(3_000), 15).shows(13..15, "H");
 }
 
 #[test]
