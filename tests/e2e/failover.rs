@@ -236,7 +236,8 @@ async fn draining_node_proxies_client_packets_to_the_new_home() -> Result<()> {
     wait(TIMEOUT, "node 2 continues the session", || {
         Ok(!takeover_modes(&cluster, 2)?.is_empty())
     })?;
-    assert_eq!(takeover_modes(&cluster, 2)?, ["proxied"]);
+    let logs: String = cluster.nodes.iter().map(|node| node.log()).collect();
+    assert_eq!(takeover_modes(&cluster, 2)?, ["proxied"], "{logs}");
     client.leave().await;
     cluster.stop()
 }
