@@ -353,13 +353,15 @@ impl Task {
     /// acknowledged them, so they must not be lost.
     fn flush_reliable(&mut self, receiver: &mut InboxReceiver) {
         while let Some(message) = receiver.try_receive() {
-            if let Message::Sent {
-                channel: Channel::Reliable,
-                payload,
-                ..
-            } = message
-            {
-                self.session.forward_acknowledged_data(&payload);
+            match message {
+                Message::Sent {
+                    channel: Channel::Reliable,
+                    payload,
+                    ..
+                } => self.session.forward_acknowledged_data(&payload),
+                // Dropping it would answer the claim before these messages and the proxy offer are stored.
+                Message::Release(_, done) => self.on_release = Some(done),
+                _ => {}
             }
         }
         while let Some(output) = self.session.poll() {

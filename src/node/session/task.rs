@@ -96,7 +96,7 @@ pub(super) struct Task {
     pub(super) checkpoints: CheckpointSender,
     /// Set when another node claims this session. The task that handles the claim waits on this
     /// channel until the session has ended.
-    on_release: Option<oneshot::Sender<()>>,
+    pub(super) on_release: Option<oneshot::Sender<()>>,
     /// Delays the acknowledgement of the client's current data message until all destination nodes
     /// have the message.
     receipt: Option<Receipt>,
