@@ -42,7 +42,7 @@ pub fn is_out_of_reach(
         .other_holders(RoomHash::of(room))
         .into_iter()
         .any(|holder| {
-            let copies = || [holder].into_iter().chain(regions.backups(holder));
+            let copies = || regions.holder_and_backups(holder);
             !copies().any(|region| Some(region) == regions.own_name() || has_answered(region))
                 && copies().any(|region| regions.serves(region))
         })

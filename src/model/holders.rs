@@ -120,6 +120,14 @@ impl Regions {
         report.flat_map(|report| report.former_backup.iter().chain(&report.backup))
     }
 
+    /// Returns `holder`, and then its [backup regions](Self::backups). Each has that holder's rooms.
+    pub fn holder_and_backups<'a>(
+        &'a self,
+        holder: &'a Region,
+    ) -> impl Iterator<Item = &'a Region> {
+        std::iter::once(holder).chain(self.backups(holder))
+    }
+
     /// Returns the backup region that `region` has chosen last.
     #[must_use]
     pub fn backup(&self, region: &Region) -> Option<&Region> {
@@ -263,7 +271,7 @@ impl State {
         let holders = regions.holders(RoomHash::of(room));
         let mut candidates = holders
             .iter()
-            .flat_map(|holder| [*holder].into_iter().chain(regions.backups(holder)));
+            .flat_map(|holder| regions.holder_and_backups(holder));
         candidates
             .find(|region| regions.serves(region))
             .or(holders.first().copied())

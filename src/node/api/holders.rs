@@ -20,6 +20,7 @@ use futures_util::future::join_all;
 
 use super::forward::{ExtraTime, Forwarded};
 use super::placement::DECLINED;
+use super::twirp::unavailable;
 use super::{Shared, header_text, rtc, text};
 use crate::clock::wait_until;
 use crate::mesh::Unreachable;
@@ -164,9 +165,9 @@ impl Shared {
         let is_player =
             connect.parameters.http.is_some() && connect.parameters.add_tracks.is_empty();
         let lacks_room = |state: &State| !state.rooms.contains_key(&name);
-        let is_stranger =
+        let lacks_participant =
             |state: &State| connect.claims.viewer.is_none() && !has_participant(state, connect);
-        let lacks_session = |state: &State| is_resume && is_stranger(state);
+        let lacks_session = |state: &State| is_resume && lacks_participant(state);
         let mut state = self.group.state();
         let mut is_unlisted = false;
         // Only a join that may create the room relies on the index.
@@ -186,7 +187,7 @@ impl Shared {
         let can_import = is_unlisted || wanted.into_iter().any(is_reachable);
         let mut declined = BTreeSet::new();
         let needs_room = lacks_room(&state) && !can_import;
-        if needs_room || is_stranger(&state) {
+        if needs_room || lacks_participant(&state) {
             let regions = substitutes(&state, &name, is_reachable);
             if let Some(response) = self
                 .offer(regions, needs_room, (request, body), &mut declined)
@@ -201,7 +202,7 @@ impl Shared {
             state = self.group.state();
             let mut regions = substitutes(&state, &name, |holder| answers.contains(holder));
             regions.retain(|region| {
-                lacks_room(&state) || is_stranger(&state) && !declined.contains(*region)
+                lacks_room(&state) || lacks_participant(&state) && !declined.contains(*region)
             });
             // A participant whose node has just failed is not imported.
             if lacks_room(&state) || lacks_session(&state) {
@@ -333,7 +334,7 @@ impl Shared {
             .regions
             .holders(hash)
             .into_iter()
-            .flat_map(|holder| [holder].into_iter().chain(state.regions.backups(holder)))
+            .flat_map(|holder| state.regions.holder_and_backups(holder))
             .cloned()
             .collect();
         let mut declined = BTreeSet::new();
@@ -388,11 +389,7 @@ impl Shared {
         request: &Parts,
         body: &Bytes,
     ) -> Result<Vec<u8>, ApiError> {
-        let state = self
-            .group
-            .read()
-            .await
-            .map_err(|error| ApiError::new(Code::Unavailable, error.to_string()))?;
+        let state = self.group.read().await.map_err(unavailable)?;
         if state.regions.own.is_none() {
             return query.run(&state);
         }
@@ -509,10 +506,7 @@ impl Shared {
             HOLDER,
             HeaderValue::from_bytes(holder.as_str().as_bytes()).ok()?,
         );
-        let regions: Vec<_> = [holder]
-            .into_iter()
-            .chain(state.regions.backups(holder))
-            .collect();
+        let regions: Vec<_> = state.regions.holder_and_backups(holder).collect();
         for region in regions {
             if Some(region) == state.regions.own_name() {
                 return Some(Part::Here);

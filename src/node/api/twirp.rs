@@ -360,7 +360,7 @@ async fn read(shared: &Shared, room: &RoomName) -> Result<Arc<flotilla_model::St
         .map_err(unavailable)
 }
 
-fn unavailable(error: impl ToString) -> ApiError {
+pub(super) fn unavailable(error: impl ToString) -> ApiError {
     ApiError::new(Code::Unavailable, error.to_string())
 }
 
