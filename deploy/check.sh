@@ -61,7 +61,7 @@ check_chart() {
 
 check_compose() {
   API_KEY=check API_SECRET=$(openssl rand -hex 24) CLUSTER_SECRET=$(openssl rand -hex 24) HOST_IP=203.0.113.1 \
-    docker-compose --file deploy/compose.yaml config --format json >"$folder/compose.json"
+    docker-compose --file deploy/compose.yaml --profile workers config --format json >"$folder/compose.json"
   # Without a container runtime, only the Dockerfile's sources and its Rust version can be checked.
   sed -n 's/^COPY \([^-][^ ]*\) .*/\1/p' deploy/Dockerfile | xargs ls -d >/dev/null
   grep -q "^FROM rust:$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)-" deploy/Dockerfile

@@ -7,6 +7,11 @@ x-environment: &environment
   FLOTILLA_CLUSTER_SEEDS: n1:7890,n2:7890,n3:7890
   FLOTILLA_CLUSTER_BOOTSTRAP_EXPECT: 3
   FLOTILLA_RTC_NODE_IP: ${HOST_IP:?set it in .env to the address at which clients reach this host}
+  # The bus is not published. A worker has the API secret anyway, so that is its password.
+  FLOTILLA_WORKER_BUS_BIND: 0.0.0.0:6379
+  FLOTILLA_WORKER_BUS_PASSWORD: ${API_SECRET}
+  FLOTILLA_INGRESS_RTMP_BASE_URL: rtmp://${HOST_IP}/x
+  FLOTILLA_INGRESS_WHIP_WORKER_URL: http://${HOST_IP}:8080/w
 
 x-node: &node
   image: flotilla:0.1.0
@@ -19,10 +24,23 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits: { nofile: 65536 }
+  # This name resolves to all running nodes.
+  networks: { default: { aliases: [nodes] } }
   healthcheck:
     # Status 2 is a degraded cluster, which still serves calls.
     test: flotilla cluster status || test $$? = 2
     interval: 10s
+
+# LiveKit's workers start with `--profile workers`; see docs/workers.md.
+x-worker: &worker
+  profiles: [workers]
+  restart: unless-stopped
+  depends_on: { n1: { condition: service_healthy } }
+
+x-worker-environment: &worker-environment
+  LIVEKIT_API_KEY: ${API_KEY}
+  LIVEKIT_API_SECRET: ${API_SECRET}
+  LIVEKIT_WS_URL: ws://balancer:7880
 
 # The nodes share the host's address, so each has its own media ports: one per core, for up to 16 cores.
 services:
@@ -59,6 +77,35 @@ services:
     restart: unless-stopped
     ports: ["7880:7880"]
     configs: [{ source: balancer, target: /etc/caddy/Caddyfile }]
+  sip:
+    <<: *worker
+    image: livekit/sip
+    environment:
+      <<: *worker-environment
+      SIP_CONFIG_BODY: |
+        redis: { address: "nodes:6379", password: "${API_SECRET}" }
+        nat_1_to_1_ip: ${HOST_IP}
+        rtp_port: 10000-10099
+    ports: ["5060:5060/udp", "5060:5060/tcp", "10000-10099:10000-10099/udp"]
+  egress:
+    <<: *worker
+    image: livekit/egress:v1.14.1
+    environment:
+      <<: *worker-environment
+      EGRESS_CONFIG_BODY: |
+        redis: { address: "nodes:6379", password: "${API_SECRET}" }
+        insecure: true
+    shm_size: 1gb
+    volumes: ["./recordings:/out"]
+  ingress:
+    <<: *worker
+    image: livekit/ingress:v1.5.0
+    environment:
+      <<: *worker-environment
+      INGRESS_CONFIG_BODY: |
+        redis: { address: "nodes:6379", password: "${API_SECRET}" }
+        rtc_config: { node_ip: "${HOST_IP}", udp_port: 7930 }
+    ports: ["1935:1935", "8080:8080", "7930:7930/udp"]
 
 configs:
   balancer:

@@ -19,7 +19,7 @@ use crate::disk::Disk;
 use crate::fault::{Corruption, OpenError, RecordError};
 
 /// The storage format version of the data directory. This build opens no other version.
-pub const FORMAT: u64 = 6;
+pub const FORMAT: u64 = 7;
 
 /// Longest cluster id, in bytes.
 const CLUSTER_LENGTH_MAX: usize = 128;

@@ -1,8 +1,6 @@
-//! The keys with which the nodes of a cluster find each other, and LiveKit's `redis` section.
+//! The keys with which the nodes of a cluster find each other.
 
-use std::net::{IpAddr, SocketAddr};
-
-use serde_norway::Value;
+use std::net::SocketAddr;
 
 use super::ConfigError;
 
@@ -20,6 +18,8 @@ pub(crate) fn check_seeds(seeds: &[String], expect: Option<u32>) -> Result<(), C
     let is_address = |seed: &String| seed.parse::<SocketAddr>().is_ok();
     let reason = match expect {
         Some(0) => "must be at least 1; remove the key if this node only joins".to_owned(),
+        // The node is alone.
+        Some(1) if seeds.is_empty() => return Ok(()),
         Some(expect) if seeds.iter().all(is_address) && seeds.len() < expect as usize => format!(
             "is {expect}, but cluster.seeds names {} nodes: list the cluster address of every node",
             seeds.len()
@@ -27,27 +27,6 @@ pub(crate) fn check_seeds(seeds: &[String], expect: Option<u32>) -> Result<(), C
         _ => return Ok(()),
     };
     Err(ConfigError::value("cluster.bootstrap_expect", reason))
-}
-
-/// Returns a Redis server on another host that the configuration names.
-pub(crate) fn remote_redis(root: &Value) -> Option<String> {
-    let redis = root.get("redis")?;
-    let lists = ["sentinel_addresses", "cluster_addresses"].map(|key| redis.get(key));
-    let listed = lists.into_iter().flatten().flat_map(|value| match value {
-        Value::Sequence(list) => list.as_slice(),
-        one => std::slice::from_ref(one),
-    });
-    let mut servers = redis
-        .get("address")
-        .into_iter()
-        .chain(listed)
-        .filter_map(Value::as_str);
-    let is_local = |server: &str| {
-        let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
-        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        matches!(host, "" | "localhost") || ip.is_ok_and(|ip| ip.is_loopback())
-    };
-    servers.find(|server| !is_local(server)).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -66,12 +45,15 @@ mod tests {
             ("{ address: '[::1]:6379' }", None),
             ("{ address: 'redis:6379' }", Some("redis:6379")),
             (
-                "{ sentinel_addresses: ['10.0.0.1:26379'] }",
+                "{ sentinel_master_name: m, sentinel_addresses: ['10.0.0.1:26379'] }",
                 Some("10.0.0.1:26379"),
             ),
         ] {
             let config = load(&format!("redis: {redis}")).expect("is valid");
-            assert_eq!(config.remote_redis.as_deref(), remote);
+            assert_eq!(
+                config.bus.as_ref().and_then(crate::BusConfig::remote_redis),
+                remote
+            );
         }
     }
 

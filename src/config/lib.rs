@@ -13,6 +13,7 @@ use thiserror::Error;
 
 pub mod access;
 mod addresses;
+mod bus;
 mod cluster;
 mod codecs;
 mod connectivity;
@@ -29,6 +30,7 @@ pub mod strict;
 mod value;
 
 pub use addresses::{AddressConfig, ExternalIp};
+pub use bus::{BusConfig, RedisConfig, RedisLogin, RedisTls, RedisTopology};
 pub use cluster::ClusterConfig;
 use cluster::parse_cluster;
 pub use connectivity::{Connectivity, TurnConfig};
@@ -205,6 +207,8 @@ pub struct Config {
     pub client_url: Option<String>,
     /// The cluster secret, shared by all nodes.
     pub secret: Option<Secret>,
+    /// Whether `secret` is configured. A single node's generated one changes at each start.
+    pub has_lasting_secret: bool,
     /// Further cluster secrets that this node accepts, while the secret changes.
     pub previous_secrets: Vec<Secret>,
     /// This node's availability zone.
@@ -215,8 +219,8 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// Number of seeds with empty data directories that form a new cluster.
     pub bootstrap_expect: Option<u32>,
-    /// A Redis server on another host, through which LiveKit's nodes would find each other.
-    pub remote_redis: Option<String>,
+    /// How LiveKit's workers reach the nodes.
+    pub bus: Option<BusConfig>,
     /// TLS between nodes.
     pub cluster_tls: Option<TlsFiles>,
     /// Listen address of the admin service.
@@ -321,7 +325,7 @@ impl Config {
         let file: File = deserialize_tree(root.clone())?;
         let (addresses, udp) =
             AddressConfig::new(deserialize_tree(root.clone())?, file.development)?;
-        let remote_redis = discovery::remote_redis(&root);
+        let bus = BusConfig::new(deserialize_tree(root.clone())?)?;
 
         let services = deserialize_tree(root)?;
         let mut keys = parse_keys(&file.keys)?;
@@ -441,13 +445,14 @@ impl Config {
             relay_ip: file.cluster.relay_ip,
             relay_port: file.cluster.relay_port,
             client_url: file.cluster.client_url,
+            has_lasting_secret: secret.is_some(),
             secret,
             previous_secrets: access::previous_secrets(file.cluster.previous_secrets)?,
             zone: file.cluster.zone.filter(|zone| !zone.is_empty()),
             may_vote: file.cluster.may_vote.unwrap_or(true),
             seeds: file.cluster.seeds,
             bootstrap_expect: file.cluster.bootstrap_expect,
-            remote_redis,
+            bus,
             cluster_tls: access::tls_files("cluster.tls", file.cluster.tls, true)?,
             admin_bind: address("admin.bind", file.admin.bind.as_deref(), 7891, true)?,
             admin_advertise: file.admin.advertise,

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use flotilla_model::limit;
 use flotilla_model::webhook::Webhook;
 use flotilla_net::network::Network;
-use flotilla_signal::config::RoomTemplate;
+use flotilla_signal::config::{IngressConfig, RoomTemplate};
 use flotilla_signal::token::RoomConfigClaim;
 use flotilla_signal::token::{FilterParams, WebhookConfig};
 use http::Uri;
@@ -22,8 +22,8 @@ const AGENT_JOB_EVENTS: [&str; 3] = ["agent_job_pending", "agent_job_started", "
 pub struct Services {
     /// Webhook settings.
     pub webhooks: Webhooks,
-    /// The URL that the Ingress API gives to encoders, if it is configured.
-    pub whip_base_url: Option<String>,
+    /// Settings of the Ingress API.
+    pub ingress: IngressConfig,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Whether clients may publish data tracks.
@@ -69,13 +69,7 @@ pub(crate) struct ServicesFile {
     webhook: Webhooks,
     room: RoomSection,
     limit: LimitSection,
-    ingress: IngressSection,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct IngressSection {
-    whip_base_url: Option<String>,
+    ingress: IngressConfig,
 }
 
 #[derive(Deserialize, Default)]
@@ -162,7 +156,7 @@ impl Services {
         }
         Ok(Self {
             webhooks,
-            whip_base_url: file.ingress.whip_base_url.filter(|url| !url.is_empty()),
+            ingress: file.ingress,
             room_presets,
             data_tracks: file.enable_data_tracks.unwrap_or(true),
             revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,

@@ -124,6 +124,7 @@ pub fn nearest(path: &str) -> Option<String> {
 pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
     for (name, path) in [
         ("REDIS_HOST", "redis.address"),
+        ("REDIS_PASSWORD", "redis.password"),
         ("LIVEKIT_TURN_CERT", "turn.cert_file"),
         ("LIVEKIT_TURN_KEY", "turn.key_file"),
     ] {

@@ -24,7 +24,7 @@ fn livekit_config_loads_and_reports_ignored_keys() {
     assert_eq!(config.keys[0].key, "key1");
     assert_eq!(config.secret_of("key2"), Some("424242"));
     let ignored: Vec<_> = config.ignored.iter().map(|i| i.path.as_str()).collect();
-    assert_eq!(ignored, ["redis", "logging.pion_level"]);
+    assert_eq!(ignored, ["logging.pion_level"]);
 }
 
 #[test]
@@ -266,8 +266,7 @@ fn every_documented_config_key_is_parsed() {
 #[test]
 fn documented_defaults_equal_real_defaults() {
     // TLS and TURN are enabled, so that their defaults take effect.
-    let base =
-        "{tls: {cert_file: a, key_file: b}, turn: {enabled: true, tls_port: 1, domain: a.org}}";
+    let base = "{tls: {cert_file: a, key_file: b}, turn: {enabled: true, tls_port: 1, domain: a.org}, worker_bus: {password: sixteen-or-more-letters}}";
     let describe = |path: &str, value: Option<serde_norway::Value>| {
         let overrides = Vec::from_iter(value.map(|value| (path, value)));
         let base = (path != "turn.enabled").then_some(base);
@@ -433,12 +432,10 @@ fn env_vars_set_list_values_and_unsupported_env_vars_are_reported() {
     };
     let config = Config::load(None, Some("news: 1"), &[], lookup).expect("is valid");
     assert_eq!(config.services.webhooks.all.len(), 2);
-    assert!(
-        config
-            .ignored
-            .iter()
-            .map(|key| &key.path)
-            .eq(["news", "redis"])
+    assert!(config.ignored.iter().map(|key| &key.path).eq(["news"]));
+    assert_eq!(
+        config.bus.expect("is set").remote_redis(),
+        Some("redis:6379")
     );
     let named = [
         "LIVEKIT_AUDIO_ACTIVE_LEVEL",

@@ -48,3 +48,4 @@ pub mod reconcile;
 pub mod regions;
 pub mod takeover;
 pub mod webhooks;
+pub mod workers;

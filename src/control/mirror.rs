@@ -167,6 +167,10 @@ impl Mirror {
             .into_iter()
             .flat_map(Map::keys);
         self.pending.extend(indexed.copied().map(Key::Index));
+        let operations = state.operations();
+        let theirs = operations.values().filter(|one| one.region == self.region);
+        self.pending
+            .extend(theirs.map(|one| Key::Operation(one.id.clone())));
         for (name, room) in &state.rooms {
             if !room.audience_nodes().is_empty() || state.regions.has_part_of(&self.region, name) {
                 self.pending.insert(Key::Room(name.clone()));
@@ -341,6 +345,7 @@ fn may_have_lost(state: &State, region: &Region, record: &Record) -> bool {
         | Record::Tombstone(..)
         | Record::Revocation(..)
         | Record::Index(..)
+        | Record::Operation(_)
         | Record::Entry(_) => false,
     }
 }

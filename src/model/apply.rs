@@ -20,10 +20,12 @@ mod job;
 mod join;
 mod node;
 mod noop;
+mod operation;
 mod participant;
 mod region;
 mod room;
 mod route;
+mod sealed;
 mod served;
 mod subscription;
 #[cfg(test)]
@@ -87,6 +89,9 @@ pub struct State {
     /// The records that all regions share.
     #[cbor(n(9), tag(17))]
     catalog: Option<catalog::Catalog>,
+    /// What LiveKit's workers do, or have done.
+    #[cbor(n(10), tag(17))]
+    operations: Option<operation::Operations>,
     /// Index of all deadlines. It is derived from the other fields and not serialized.
     #[cbor(skip)]
     deadlines: Deadlines,
@@ -171,6 +176,7 @@ impl State {
             // Synchronize again to remove its copies there.
             self.sync_forwards(&mut context);
             self.queue_webhooks(&context, &entry.command);
+            self.record_new_tracks(&context);
             self.record_for_export(entry.at, &entry.command, context.events);
             // This comes last, because a dropped copy of a room causes no webhook and no tombstone.
             if let Some(before) = before {
@@ -283,6 +289,11 @@ impl State {
             self.check_ingress(join)?;
         }
         match command {
+            Command::Operation(command) => self.run_operation(context.at, command),
+            Command::Reseal(change) => {
+                self.reseal(change);
+                Ok(done(Version(0)))
+            }
             Command::Catalog(command) => self.run_catalog(context, command),
             Command::UpdateDataTracks {
                 room,
@@ -483,6 +494,9 @@ impl State {
     /// Builds the derived indexes of a decoded state: deadlines, rooms by node, pools and job assignments.
     pub(crate) fn build_indexes(&mut self) {
         self.index_catalog();
+        for operation in self.operations().values() {
+            self.index_operation(operation);
+        }
         for (id, worker) in &self.agents.workers.clone() {
             self.agents.set_worker(id, Some(worker));
         }

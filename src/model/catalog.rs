@@ -1,7 +1,7 @@
 //! The catalog: records that the server API writes, and that all regions share.
 //!
 //! `apply/catalog.rs` stores, merges and expires entries without knowing their kinds. The export to other
-//! regions and the sealing of backups are generic too. A new kind adds one variant to each enum here.
+//! regions and the sealing of backups are generic too. A new kind adds a variant to [`EntryKind`].
 //! See `docs/adr/2026-12-31-catalog.md`.
 
 use std::fmt;
@@ -11,8 +11,9 @@ use minicbor::{Decode, Encode};
 use crate::command::Rejection;
 use crate::encoding::digest;
 use crate::id::{EntryId, UnixMillis};
-use crate::ingress::{Ingress, IngressSettings};
-use crate::limit::CATALOG_TOMBSTONE_MS;
+use crate::ingress::Ingress;
+use crate::limit::{self, CATALOG_TOMBSTONE_MS};
+use crate::sealed::Sealed;
 
 /// The type of an entry's value. `Display` gives its name in error messages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug)]
@@ -20,12 +21,24 @@ pub enum EntryKind {
     /// See [`Value::Ingress`].
     #[cbor(n(0), tag(17))]
     Ingress,
+    /// A `livekit.SIPInboundTrunkInfo`.
+    #[cbor(n(1), tag(17))]
+    InboundTrunk,
+    /// A `livekit.SIPOutboundTrunkInfo`.
+    #[cbor(n(2), tag(17))]
+    OutboundTrunk,
+    /// A `livekit.SIPDispatchRuleInfo`.
+    #[cbor(n(3), tag(17))]
+    DispatchRule,
 }
 
 impl fmt::Display for EntryKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Ingress => "ingress",
+            Self::InboundTrunk => "SIP inbound trunk",
+            Self::OutboundTrunk => "SIP outbound trunk",
+            Self::DispatchRule => "SIP dispatch rule",
         })
     }
 }
@@ -36,6 +49,19 @@ pub enum Value {
     /// A stream key with its settings.
     #[cbor(n(0), tag(17))]
     Ingress(#[cbor(n(0), tag(17))] Ingress),
+    /// A record that the state machine need not read.
+    #[cbor(n(1), tag(17))]
+    Opaque {
+        /// The record's kind and id.
+        #[cbor(n(0), tag(17))]
+        key: EntryKey,
+        /// The application's name for the record.
+        #[cbor(n(1), tag(17))]
+        name: String,
+        /// The whole record.
+        #[cbor(n(2), tag(17))]
+        sealed: Sealed,
+    },
 }
 
 impl Value {
@@ -44,6 +70,7 @@ impl Value {
     pub fn key(&self) -> EntryKey {
         match self {
             Self::Ingress(ingress) => EntryKind::Ingress.key(ingress.id.clone()),
+            Self::Opaque { key, .. } => key.clone(),
         }
     }
 
@@ -52,6 +79,7 @@ impl Value {
     pub fn name(&self) -> &str {
         match self {
             Self::Ingress(ingress) => &ingress.settings.name,
+            Self::Opaque { name, .. } => name,
         }
     }
 
@@ -60,38 +88,37 @@ impl Value {
     pub const fn ingress(&self) -> Option<&Ingress> {
         match self {
             Self::Ingress(ingress) => Some(ingress),
+            Self::Opaque { .. } => None,
         }
     }
 
     /// Refuses a value that exceeds the state machine's size limits.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
+        limit::check_sealed(self.sealed())?;
         match self {
             Self::Ingress(ingress) => ingress.settings.check(),
+            Self::Opaque { name, .. } => limit::check_name("bytes of a name", name),
         }
     }
 
     /// Erases the secrets and large fields, which a tombstone must not keep.
     pub(crate) fn redact(&mut self) {
-        match self {
-            Self::Ingress(ingress) => ingress.redact(),
+        *self.sealed_mut() = Sealed::default();
+        if let Self::Ingress(ingress) = self {
+            ingress.settings.participant_metadata = String::new();
         }
     }
-}
 
-/// A change to some fields of a value. The state machine applies it, so that concurrent changes of other
-/// fields in the same region are kept.
-#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-pub enum Patch {
-    /// Replaces the settings that are not empty.
-    #[cbor(n(0), tag(17))]
-    Ingress(#[cbor(n(0), tag(17))] IngressSettings),
-}
+    /// Returns the part of the value that has credentials.
+    #[must_use]
+    pub const fn sealed(&self) -> &Sealed {
+        let (Self::Ingress(Ingress { sealed, .. }) | Self::Opaque { sealed, .. }) = self;
+        sealed
+    }
 
-impl Patch {
-    pub(crate) fn apply_to(&self, value: &mut Value) {
-        match (self, value) {
-            (Self::Ingress(given), Value::Ingress(ingress)) => ingress.settings.update(given),
-        }
+    pub(crate) const fn sealed_mut(&mut self) -> &mut Sealed {
+        let (Self::Ingress(Ingress { sealed, .. }) | Self::Opaque { sealed, .. }) = self;
+        sealed
     }
 }
 
@@ -153,11 +180,11 @@ pub enum CatalogCommand {
     /// Adds an entry. An existing entry or tombstone with this key stays as it is.
     #[cbor(n(0), tag(17))]
     Create(#[cbor(n(0), tag(17))] Value),
-    /// Changes an entry.
+    /// Replaces the entry that was written at this time. Otherwise it fails with [`Rejection::ConcurrentChange`].
     #[cbor(n(1), tag(17))]
-    Update(
-        #[cbor(n(0), tag(17))] EntryKey,
-        #[cbor(n(1), tag(17))] Patch,
+    Replace(
+        #[cbor(n(0), tag(17))] Value,
+        #[cbor(n(1), tag(17))] UnixMillis,
     ),
     /// Replaces an entry with a tombstone.
     #[cbor(n(2), tag(17))]
@@ -169,8 +196,8 @@ impl CatalogCommand {
     #[must_use]
     pub fn key(&self) -> EntryKey {
         match self {
-            Self::Create(value) => value.key(),
-            Self::Update(key, _) | Self::Delete(key) => key.clone(),
+            Self::Create(value) | Self::Replace(value, _) => value.key(),
+            Self::Delete(key) => key.clone(),
         }
     }
 }

@@ -20,10 +20,12 @@ use crate::id::{
     TrackSid, UnixMillis, Version,
 };
 use crate::media::CandidateProtocol;
+use crate::operation::{Operation, OperationCommand};
 use crate::participant::{Client, KIND_STANDARD, LeaveReason, Participant, needs_seat};
 use crate::permission::{Permission, SubscriptionPermission};
 use crate::region::RegionCommand;
 use crate::room::{Room, RoomOptions, RoomSetup};
+use crate::sealed::Reseal;
 use crate::track::Track;
 use crate::webhook::WebhookCommand;
 
@@ -566,11 +568,29 @@ pub enum Command {
         #[cbor(n(2), tag(15))]
         joined_until: UnixMillis,
     },
+    /// Records the progress of an egress, an ingress stream or a SIP request.
+    #[cbor(n(36), tag(17))]
+    Operation(#[cbor(n(0), tag(17))] OperationCommand),
+    /// Moves one record's credentials to the current cluster secret.
+    #[cbor(n(37), tag(17))]
+    Reseal(#[cbor(n(0), tag(17))] Box<Reseal>),
 }
 
 impl From<AgentCommand> for Command {
     fn from(command: AgentCommand) -> Self {
         Self::Agent(Box::new(command))
+    }
+}
+
+impl From<CatalogCommand> for Command {
+    fn from(command: CatalogCommand) -> Self {
+        Self::Catalog(Box::new(command))
+    }
+}
+
+impl From<Operation> for Command {
+    fn from(report: Operation) -> Self {
+        Self::Operation(OperationCommand::Report(Arc::new(report)))
     }
 }
 
@@ -785,4 +805,8 @@ pub enum Rejection {
     #[error("{0} does not exist")]
     #[cbor(n(16), tag(17))]
     EntryNotFound(#[cbor(n(0), tag(17))] EntryKind),
+    /// A record has changed since the proposer read it.
+    #[error("the record was changed at the same time; try again")]
+    #[cbor(n(17), tag(17))]
+    ConcurrentChange,
 }

@@ -6,7 +6,7 @@
 
 use crate::catalog::EntryKey;
 use crate::holders::RevocationKey;
-use crate::id::{DispatchId, Identity, RoomName, UnixMillis};
+use crate::id::{DispatchId, EntryId, Identity, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::region::Subject;
 
@@ -27,6 +27,8 @@ pub enum Due {
     Entry(EntryKey),
     /// The end of this region's hold on a room.
     Hold(RoomName),
+    /// Expiry of the record of an operation.
+    Operation(EntryId),
 }
 
 /// Deadlines in order of time.

@@ -17,9 +17,11 @@ use crate::cluster::Node;
 use crate::encoding::adapter;
 use crate::holders::{RevocationKey, RoomHash};
 use crate::id::{
-    DispatchId, Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis, WorkerId,
+    DispatchId, EntryId, Identity, NodeId, Region, Revision, RoomName, RoomSid, UnixMillis,
+    WorkerId,
 };
 use crate::map::{Map, changes, nested_changes};
+use crate::operation::{AutoEgress, Operation};
 use crate::participant::{FORWARDED_HOME, Participant};
 use crate::permission::Revocation;
 use crate::region::{Bootstrap, RegionRecord, Report, Stamps, Subject, Tombstone};
@@ -66,6 +68,9 @@ pub enum Key {
     /// Key of a catalog entry.
     #[cbor(n(10), tag(17))]
     Entry(#[cbor(n(0), tag(17))] EntryKey),
+    /// Key of an operation.
+    #[cbor(n(12), tag(17))]
+    Operation(#[cbor(n(0), tag(17))] EntryId),
 }
 
 /// One item of state that a region replicates to the other regions.
@@ -113,6 +118,9 @@ pub enum Record {
     /// A catalog entry, whichever region has written it.
     #[cbor(n(10), tag(17))]
     Entry(#[cbor(n(0), tag(17), with = "adapter")] Arc<Entry>),
+    /// An operation that the importing region stores too.
+    #[cbor(n(12), tag(17))]
+    Operation(#[cbor(n(0), tag(17), with = "adapter")] Arc<Operation>),
 }
 
 impl Record {
@@ -122,6 +130,7 @@ impl Record {
         match self {
             Self::Region(region, _) => Key::Region(region.clone()),
             Self::Report(_) => Key::Report,
+            Self::Operation(operation) => Key::Operation(operation.id.clone()),
             Self::Entry(entry) => Key::Entry(entry.value.key()),
             Self::Node(node) => Key::Node(node.id),
             Self::Tombstone(subject, _) => Key::Tombstone(subject.clone()),
@@ -171,6 +180,9 @@ pub struct RoomHeader {
     /// The rooms from which the exporting region forwards participants into this one. Never an empty set.
     #[cbor(n(9), tag(17))]
     pub forwarded_from: Option<BTreeSet<RoomName>>,
+    /// The room's automatic egress.
+    #[cbor(n(10), tag(17), with = "adapter")]
+    pub egress: Option<Arc<AutoEgress>>,
 }
 
 /// One message of the replication stream between regions: the changes to an export between two
@@ -214,6 +226,7 @@ impl State {
         let mut all = Changes::default();
         self.export_shared(before, own, &mut all);
         self.export_rooms(before, to, &mut all);
+        self.export_operations(before, to, &mut all);
         Some(Batch {
             bootstrap: bootstrap.clone(),
             after: before.revision,
@@ -269,6 +282,31 @@ impl State {
                 })
             },
         );
+    }
+
+    /// Adds the changes of the operations that `to` stores, or stored in `before`.
+    fn export_operations(&self, before: &Self, to: &Region, all: &mut Changes) {
+        let states = [before, self];
+        let [old, new] = states.map(Self::operations);
+        let mut ids: BTreeSet<_> = changes(&old, &new).map(|(id, ..)| id).collect();
+        let has_other_role = |region| {
+            let [was, is] =
+                states.map(|state| state.regions.backups(region).any(|backup| backup == to));
+            was != is
+        };
+        if self.regions.records.keys().any(has_other_role) {
+            ids.extend(new.keys());
+        }
+        for id in ids {
+            let [old, new] = states.map(|state| {
+                state
+                    .operation(id)
+                    .filter(|one| state.regions.stores(to, one))
+                    .cloned()
+                    .map(Record::Operation)
+            });
+            all.add(old, new);
+        }
     }
 
     /// Adds the changes of the rooms of which `to` is a replica, or was one in `before`.
@@ -364,6 +402,7 @@ impl State {
             metadata: room.metadata.clone(),
             stamps: room.stamps(),
             close_at: room.close_at,
+            egress: room.services.egress.clone(),
             is_occupied: self.is_occupied(room),
             audience_nodes: Some(self.own_audience_nodes(room).collect())
                 .filter(|nodes: &BTreeSet<_>| !nodes.is_empty()),

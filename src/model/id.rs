@@ -67,7 +67,7 @@ text_id!(
     JobId
 );
 text_id!(
-    /// Id of a catalog entry, such as `IN_…`.
+    /// Id of a catalog entry or an operation, such as `IN_…` or `EG_…`.
     EntryId
 );
 text_id!(

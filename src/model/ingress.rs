@@ -1,17 +1,17 @@
-//! Ingresses: stream keys with which encoders publish over WHIP.
+//! Ingresses: stream keys with which encoders publish, and URLs that a worker pulls.
 //!
-//! Each ingress is an entry of the [`crate::catalog`]. The entry has no stream state of
-//! its own. An ingress is active while its room has a participant that joined through it.
+//! Each ingress is an entry of the [`crate::catalog`], which has no stream state. A WHIP stream to a node is
+//! active while its room has the participant. A worker's stream is an [`crate::operation`].
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use minicbor::{Decode, Encode};
 
 use crate::command::Rejection;
-use crate::id::{EntryId, Identity, RoomName};
+use crate::id::{EntryId, Identity, Region, RoomName};
 use crate::limit;
 use crate::participant::Participant;
+use crate::sealed::Sealed;
 use crate::track::Source;
 
 /// The attribute that names a participant's ingress, as in LiveKit.
@@ -19,32 +19,24 @@ pub const ID_ATTRIBUTE: &str = "ingress.ingressID";
 /// `livekit.ParticipantInfo.Kind.INGRESS`.
 const KIND_INGRESS: i32 = 1;
 
-/// The secret with which an encoder publishes. `Debug` omits it.
-#[derive(Clone, PartialEq, Eq, Encode, Decode, Default)]
-#[cbor(transparent)]
-pub struct StreamKey(pub String);
-
-impl fmt::Debug for StreamKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StreamKey")
-    }
-}
-
-/// A WHIP ingress.
+/// An ingress.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Ingress {
     /// Server-assigned id.
     #[cbor(n(0), tag(14))]
     pub id: EntryId,
-    /// Empty after the deletion.
-    #[cbor(n(1), tag(14))]
-    pub stream_key: StreamKey,
+    /// A `livekit.IngressInfo` with the stream key or the URL, and without the participant's metadata.
+    #[cbor(n(1), tag(17))]
+    pub sealed: Sealed,
     /// What the server API has set.
     #[cbor(n(2), tag(14))]
     pub settings: IngressSettings,
+    /// The region to which a worker's streams belong.
+    #[cbor(n(3), tag(17))]
+    pub region: Region,
 }
 
-/// The settings of an ingress. In an update, an empty text or `None` leaves a setting as it is.
+/// The settings of an ingress that are no secret.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct IngressSettings {
     /// The application's name for the ingress.
@@ -79,11 +71,6 @@ impl Ingress {
     pub fn has(&self, participant: &Participant) -> bool {
         participant.ingress.as_ref() == Some(&self.id)
     }
-
-    pub(crate) fn redact(&mut self) {
-        self.stream_key = StreamKey::default();
-        self.settings.participant_metadata = String::new();
-    }
 }
 
 impl IngressSettings {
@@ -99,23 +86,6 @@ impl IngressSettings {
             limit::check_name("bytes of a name", name)?;
         }
         limit::check_metadata(&self.participant_metadata)
-    }
-
-    pub(crate) fn update(&mut self, given: &Self) {
-        for (own, given) in [
-            (&mut self.name, &given.name),
-            (&mut self.room.0, &given.room.0),
-            (&mut self.identity.0, &given.identity.0),
-            (&mut self.participant_name, &given.participant_name),
-            (&mut self.participant_metadata, &given.participant_metadata),
-        ] {
-            if !given.is_empty() {
-                own.clone_from(given);
-            }
-        }
-        self.audio = given.audio.clone().or(self.audio.take());
-        self.video = given.video.clone().or(self.video.take());
-        self.is_enabled = given.is_enabled.or(self.is_enabled);
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::agent::AgentRequest;
 use crate::command::Rejection;
 use crate::encoding::encoded_len;
+use crate::sealed::Sealed;
 use crate::track::Track;
 use crate::webhook::Webhook;
 
@@ -18,6 +19,12 @@ pub const ROOMS_MAX: usize = 1_000_000;
 pub const CATALOG_ENTRIES_MAX: usize = 1_000_000;
 /// How long a deleted catalog entry is remembered. A region that is cut off for longer restores it.
 pub const CATALOG_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+/// Number of operations in one region from which each new one replaces the oldest result.
+pub const OPERATIONS_MAX: usize = 500_000;
+/// How long the record of an egress or an ingress stream outlasts its end. LiveKit keeps an egress as long.
+pub const OPERATION_MS: u64 = 24 * 60 * 60 * 1000;
+/// How long a repeated SIP request is recognised.
+pub const SIP_REQUEST_MS: u64 = 10 * 60 * 1000;
 /// Maximum number of participants in one room.
 pub const PARTICIPANTS_MAX: usize = 100_000;
 /// Maximum number of featured participants per room and region.
@@ -182,4 +189,13 @@ pub fn check_track(track: &Track) -> Result<(), Rejection> {
         }
     }
     Ok(())
+}
+
+/// Refuses a sealed value that exceeds the size limit of metadata.
+pub fn check_sealed(sealed: &Sealed) -> Result<(), Rejection> {
+    check(
+        "bytes of a record with credentials",
+        sealed.0.len(),
+        METADATA_BYTES_MAX,
+    )
 }

@@ -11,6 +11,7 @@ use crate::id::{
     DispatchId, Epoch, Identity, NodeId, RoomName, RoomSid, TrackSid, UnixMillis, Version,
 };
 use crate::map::Map;
+use crate::operation::AutoEgress;
 use crate::participant::{FORWARDED_HOME, Participant};
 use crate::participants::Participants;
 use crate::region::{Stamp, Stamps};
@@ -120,6 +121,9 @@ pub struct RoomServices {
     /// Webhooks for this room only, in addition to the webhooks configured on the nodes.
     #[n(1)]
     pub webhooks: BTreeSet<Webhook>,
+    /// What is recorded without a request.
+    #[cbor(n(2), tag(17), with = "adapter")]
+    pub egress: Option<Arc<AutoEgress>>,
 }
 
 /// The agents and webhooks that a token or API request adds to a room's [`RoomServices`].
@@ -135,6 +139,9 @@ pub struct RoomSetup {
     /// Webhooks to add.
     #[n(2)]
     pub webhooks: BTreeSet<Webhook>,
+    /// Automatic egress. As in LiveKit, it applies only if the room is new.
+    #[cbor(n(3), tag(17), with = "adapter")]
+    pub egress: Option<Arc<AutoEgress>>,
 }
 
 /// The room fields that clients and backends see.

@@ -14,6 +14,7 @@ use crate::id::{DispatchId, Identity, NodeId, ParticipantSid, RoomName, UnixMill
 use crate::ingress::Ingress;
 use crate::limit::{OUTBOX_BYTES_MAX, RECEIVERS_MAX};
 use crate::map::Map;
+use crate::operation::Operation;
 use crate::participant::{LeaveReason, Participant};
 use crate::room::RoomSummary;
 use crate::track::Track;
@@ -125,12 +126,15 @@ pub enum Notice {
         #[cbor(n(1), tag(14), with = "adapter")] Arc<Participant>,
         #[cbor(n(2), tag(14))] Option<LeaveReason>,
     ),
+    /// A worker's egress or ingress stream has changed.
+    #[cbor(n(10), tag(17))]
+    Operation(#[cbor(n(0), tag(17), with = "adapter")] Arc<Operation>),
 }
 
 impl Notice {
     /// LiveKit's name of the event.
     #[must_use]
-    pub const fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Self::RoomStarted => "room_started",
             Self::RoomDeleted | Self::RoomExpired => "room_finished",
@@ -144,6 +148,7 @@ impl Notice {
                 "agent_job_pending"
             }
             Self::Job(_) => "agent_job_started",
+            Self::Operation(operation) => operation.event(),
             Self::Ingress(.., None) => "ingress_started",
             Self::Ingress(.., Some(_)) => "ingress_ended",
         }

@@ -222,6 +222,18 @@ impl Port {
         }
     }
 
+    /// Lets connections stay silent for any time. TCP keepalive then finds the dead ones.
+    #[must_use]
+    pub fn without_idle_timeout(mut self) -> Self {
+        // Accepted sockets inherit the option.
+        let keepalive = socket2::TcpKeepalive::new()
+            .with_time(GRPC_IDLE_TIMEOUT)
+            .with_interval(Duration::from_secs(10));
+        let _ = socket2::SockRef::from(&self.listener).set_tcp_keepalive(&keepalive);
+        self.config.idle_timeout = None;
+        self
+    }
+
     /// Returns the local address.
     ///
     /// # Errors

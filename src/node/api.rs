@@ -26,6 +26,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
+use crate::bus::Runner;
 use crate::clock::wall_clock_ms;
 use crate::inbox::connection::ConnectionIds;
 use crate::mesh::Mesh;
@@ -74,6 +75,8 @@ pub struct Shared {
     pub node: NodeId,
     /// Starts and finds participants' sessions.
     pub sessions: Arc<Sessions>,
+    /// Executes API calls of several steps, and reaches LiveKit's workers.
+    pub runner: Runner,
     /// The region's Raft group.
     pub group: Group,
     /// Links to other nodes.

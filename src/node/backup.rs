@@ -1,7 +1,7 @@
 //! The file format of `flotilla cluster backup`.
 //!
 //! ```text
-//! flotilla-backup 3\n │ header as one line of JSON\n │ Raft snapshot │ SHA-256 of all before
+//! flotilla-backup 5\n │ header as one line of JSON\n │ Raft snapshot │ SHA-256 of all before
 //! ```
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::secret::Secrets;
 /// The purpose of the key that seals the catalog.
 const CATALOG: &str = "catalog in a backup";
 const MAGIC: &[u8] = b"flotilla-backup ";
-const FORMAT: &[u8] = b"4";
+const FORMAT: &[u8] = b"5";
 
 /// What a backup records of the node's configuration.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -157,7 +157,7 @@ impl Backup {
 mod tests {
     use flotilla_model::catalog::{Entry, Value};
     use flotilla_model::id::{NodeId, UnixMillis};
-    use flotilla_model::ingress::{Ingress, IngressSettings, StreamKey};
+    use flotilla_model::ingress::{Ingress, IngressSettings};
     use flotilla_raft::Member;
 
     use super::*;
@@ -192,7 +192,8 @@ mod tests {
         state.replace_catalog(vec![Entry {
             value: Value::Ingress(Ingress {
                 id: "IN_1".into(),
-                stream_key: StreamKey(KEY.into()),
+                sealed: flotilla_model::sealed::Sealed(KEY.into()),
+                region: "eu".into(),
                 settings,
             }),
             written_at: UnixMillis(1),

@@ -370,6 +370,21 @@ impl DataDir {
         self.write(CERTIFICATE, pem.as_bytes())
     }
 
+    /// Returns the secret that seals credentials while the node has no `cluster.secret`. `is_needed` creates it.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub fn local_secret(&self, is_needed: bool) -> Result<Option<String>, DataDirError> {
+        const NAME: &str = "local.secret";
+        let stored = self.read(NAME, |bytes| String::from_utf8(bytes.to_vec()))?;
+        if stored.is_some() || !is_needed {
+            return Ok(stored);
+        }
+        let secret = format!("{:032x}", rand::random::<u128>());
+        self.write(NAME, secret.as_bytes())?;
+        Ok(Some(secret))
+    }
+
     /// Writes a file atomically and durably, with mode 0600.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let file = self.path.join(name);

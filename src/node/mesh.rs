@@ -51,7 +51,7 @@ pub use proto::frame::Body;
 
 /// The version of the inter-node protocols: gRPC messages, encrypted payloads and relay packets.
 /// Nodes of different versions reject each other. A new optional field needs no new version.
-pub const VERSION: u8 = 12;
+pub const VERSION: u8 = 13;
 
 /// The newest Raft log format and inter-node protocol versions that this build supports.
 pub const FORMATS: Formats = Formats {

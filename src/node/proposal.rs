@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_model::id::RequestId;
 use flotilla_raft::ProposeError;
-use flotilla_raft::{Role, Status};
+use flotilla_raft::{Group, Role, Status};
 use flotilla_signal::session::CommitError;
 
 /// The Raft leader stops accepting joins when no quorum has responded for this long. The timeout is
@@ -38,6 +38,12 @@ pub fn commit_error(error: ProposeError) -> CommitError {
         ProposeError::Rejected(rejection) => CommitError::Rejected(rejection),
         other => CommitError::Unavailable(other.to_string()),
     }
+}
+
+/// Whether this node is the leader, and has a quorum.
+pub(crate) fn leads(group: &Group) -> bool {
+    let status = group.status();
+    status.role == Role::Leader && can_change(&status)
 }
 
 #[cfg(test)]

@@ -333,6 +333,10 @@ impl Remote {
         if self.group.state().regions.own.is_none() {
             return self.propose_here(request, command).await;
         }
+        if let Command::Operation(change) = &command {
+            let region = change.operation().region.clone();
+            return self.propose_for(&region, request, command).await;
+        }
         let begun = Instant::now();
         self.import_destination(&command).await?;
         for attempt in 0..ATTEMPTS_MAX {
@@ -353,6 +357,39 @@ impl Remote {
             waited: begun.elapsed(),
             reason: "the participant keeps moving between regions".to_owned(),
         })
+    }
+
+    /// Commits a change to an operation of `owner` there, or else in its backup region. If both are out of
+    /// service, this region keeps it, and exports it when they return.
+    async fn propose_for(
+        &self,
+        owner: &Region,
+        request: RequestId,
+        command: Command,
+    ) -> Result<(Reply, bool), ProposeError> {
+        let state = self.group.state();
+        let is_own = |region: &Region| Some(region) == state.regions.own_name();
+        let mut failure = None;
+        for region in state.regions.holder_and_backups(owner).collect::<Vec<_>>() {
+            if is_own(region) {
+                failure = None;
+                break;
+            }
+            if state.regions.serves(region) || self.is_reachable(&state, region) {
+                match self
+                    .propose_in(&state, region, request, command.clone())
+                    .await
+                {
+                    Ok((reply, _)) => return Ok((reply, true)),
+                    Err(rejected @ ProposeError::Rejected(_)) => return Err(rejected),
+                    Err(error) => failure = Some(error),
+                }
+            }
+        }
+        match failure {
+            Some(error) => Err(error),
+            None => self.propose_here(request, command).await,
+        }
     }
 
     async fn propose_once(
@@ -390,7 +427,15 @@ impl Remote {
         // Without a room, the command has changed what all regions share, such as a revocation.
         let room = room_of(&before, &command)
             .filter(|room| before.rooms.contains_key(*room) || after.rooms.contains_key(*room));
-        let replicas = &concerned(&before, room) | &concerned(&after, room);
+        let mut replicas = &concerned(&before, room) | &concerned(&after, room);
+        if let Command::Operation(change) = &command {
+            replicas.retain(|region| {
+                after
+                    .regions
+                    .holder_and_backups(&change.operation().region)
+                    .any(|one| one == region)
+            });
+        }
         // A client may join a new room in any region, so each needs the index record.
         let is_new = room.is_some_and(|room| !before.rooms.contains_key(room));
         let awaited = if is_new {

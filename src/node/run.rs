@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use flotilla_config::Config;
+use flotilla_config::{BusConfig, Config};
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::{Channels, Group, GroupConfig, GroupId, Lane, Mismatch, Tls};
@@ -24,6 +24,7 @@ use tracing::{error, info, warn};
 
 use crate::api::admin;
 use crate::api::listeners::tls::Certificates;
+use crate::bus::{Bus, Redis, Runner};
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::Body;
@@ -49,6 +50,7 @@ mod recovery;
 mod region;
 mod starting;
 mod stop;
+mod workers;
 
 use addresses::Addresses;
 use api::Api;
@@ -180,7 +182,12 @@ impl Node {
             Member::join(&start, bootstrap, cluster_port, &mut tasks).await?;
         clients.spawn(
             &mut tasks,
-            receive(member.hub.clone(), member.takeover.clone(), arriving),
+            receive(
+                member.hub.clone(),
+                member.takeover.clone(),
+                member.bus.clone(),
+                arriving,
+            ),
         );
         let media = Media::start(&start, &member, ports.media, ports.secondary)?;
         drop(stop_early_admin);
@@ -197,7 +204,20 @@ impl Node {
             .follow_other_regions(&start, &clients, &mut tasks)
             .await;
         region.start_webhooks(&start, &clients, &mut tasks).await;
+        workers::reseal(&member.group, &member.cipher).await?;
+        let runner = Runner {
+            bus: member.bus.clone(),
+            config: region.sessions.config.clone(),
+            open: region.open.clone(),
+        };
+        workers::start(
+            &runner,
+            (&start.config, admission.for_workers(&start.config)?),
+            &clients,
+            &mut tasks,
+        );
         let api = Api {
+            runner: &runner,
             start: &start,
             region: &region,
             admission: &admission,
@@ -342,6 +362,7 @@ async fn start_group(
 async fn receive(
     hub: Hub,
     takeover: Arc<Takeover>,
+    bus: Bus,
     mut arriving: mpsc::Receiver<crate::mesh::Inbound>,
 ) -> anyhow::Result<()> {
     let receive = async {
@@ -351,6 +372,7 @@ async fn receive(
                     takeover.handle_checkpoint(inbound.from, checkpoint)
                 }
                 Body::CheckpointAck(ack) => takeover.handle_ack(inbound.from, ack),
+                Body::Publication(publication) => _ = bus.deliver(&publication),
                 _ => hub.receive(inbound),
             }
         }
@@ -463,6 +485,9 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     admin::check(config.admin_bind, api::admin_access(config)?)?;
     channels(config, &Secrets::of(config)?)?;
     ports::check_distinct(config)?;
+    if let Some(BusConfig::Redis(redis)) = &config.bus {
+        Redis::new(redis)?;
+    }
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
     if public.is_empty() || config.addresses.external_ip.is_some() {

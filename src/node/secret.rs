@@ -6,6 +6,7 @@ use aws_lc_rs::hkdf;
 use flotilla_config::Config;
 use flotilla_media::relay::keys::RelaySecrets;
 use flotilla_raft::{RootKey, Tls};
+use flotilla_signal::seal::Cipher;
 
 /// The purpose of the key that seals the cluster's DTLS certificate.
 pub const CERTIFICATE: &str = "certificate hand-over";
@@ -62,6 +63,17 @@ impl Secrets {
             current: derive(&self.current),
             previous: self.previous.iter().map(derive).collect(),
         }
+    }
+
+    /// Derives the cipher for credentials in the replicated state. It also opens what `former` has sealed.
+    #[must_use]
+    pub fn credentials(&self, former: Option<&Self>) -> Cipher {
+        let derive = |secret: &RootKey| derive(secret, "stored credentials");
+        let previous = self
+            .previous
+            .iter()
+            .chain(former.map(|former| &former.current));
+        Cipher::new(derive(&self.current), previous.map(derive))
     }
 
     /// Encrypts `plain` with the key for `purpose`, and authenticates it together with `associated`.

@@ -4,11 +4,11 @@
 //! executes the returned [`Call`], which also encodes the response. Errors follow Twirp version 7.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fmt;
+use std::time::Duration;
 
-use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Rejection};
-use flotilla_model::id::{Identity, RequestId, RoomName, UnixMillis};
+use flotilla_model::encoding::digest;
+use flotilla_model::id::{EntryId, Identity, RequestId, RoomName, UnixMillis};
 
 use crate::config::{RoomTemplate, SessionConfig};
 use crate::id_source::IdSource;
@@ -16,19 +16,29 @@ use crate::json::{self, Described};
 use crate::token::{Claims, VideoGrant};
 
 mod dispatch;
+pub mod egress;
 mod error;
 pub mod ingress;
+pub mod io_info;
 pub mod room;
 pub mod rpc;
+mod sip;
+pub mod step;
 pub mod webhook;
+pub mod worker;
 
 pub use error::{ApiError, Code};
 pub use room::{ListWriter, Query, Responder, SendData};
+use step::{Context, Next, Step, Steps};
 
 /// The Twirp services. Routing, metric labels and the fuzzer read this table.
-const SERVICES: &[Service] = &[room::SERVICE, dispatch::SERVICE, ingress::SERVICE];
-/// LiveKit's services that Flotilla lacks. A call that matches no row of [`SERVICES`] is told so.
-const MISSING_SERVICES: &[&str] = &["Egress", "SIP"];
+const SERVICES: &[Service] = &[
+    room::SERVICE,
+    dispatch::SERVICE,
+    ingress::SERVICE,
+    egress::SERVICE,
+    sip::SERVICE,
+];
 
 /// Decodes the body of one method, and checks that the token permits the call.
 type Handler = fn(&ApiRequest<'_>, &mut IdSource) -> Result<Call, ApiError>;
@@ -65,20 +75,11 @@ impl Method {
     ///
     /// # Errors
     ///
-    /// Returns `unavailable` for a service that only LiveKit has, and `bad_route` otherwise.
+    /// Returns `bad_route` for an unknown method.
     pub fn find(service: &str, name: &str) -> Result<Self, ApiError> {
         let short = service.strip_prefix("livekit.").unwrap_or_default();
         let found = Self::all().find(|method| method.service == short && method.name == name);
-        found.ok_or_else(|| {
-            if MISSING_SERVICES.contains(&short) {
-                ApiError::new(
-                    Code::Unavailable,
-                    format!("Flotilla has no {short} service"),
-                )
-            } else {
-                ApiError::no_route(&format!("POST /twirp/{service}/{name}"))
-            }
-        })
+        found.ok_or_else(|| ApiError::no_route(&format!("POST /twirp/{service}/{name}")))
     }
 
     /// Decodes a request and checks that its token permits it.
@@ -128,16 +129,17 @@ impl Format {
     }
 
     pub(crate) fn read<T: Described>(self, body: &[u8]) -> Result<T, ApiError> {
-        let malformed = |format: &str, error: String| {
-            let text = format!("the {format} request could not be decoded: {error}");
-            ApiError::new(Code::Malformed, text)
-        };
         match self {
-            Self::Protobuf => {
-                T::decode(body).map_err(|error| malformed("protobuf", error.to_string()))
-            }
-            Self::Json => json::read(body).map_err(|error| malformed("json", error.to_string())),
+            Self::Protobuf => T::decode(body).map_err(|error| Self::malformed("protobuf", &error)),
+            Self::Json => json::read(body).map_err(|error| Self::malformed("json", &error)),
         }
+    }
+
+    fn malformed(format: &str, error: &dyn std::error::Error) -> ApiError {
+        ApiError::new(
+            Code::Malformed,
+            format!("the {format} request could not be decoded: {error}"),
+        )
     }
 
     fn write<T: Described>(self, message: &T) -> Vec<u8> {
@@ -186,8 +188,15 @@ pub enum Call {
     Send(SendData),
     /// Calls an RPC method on a participant's client.
     Rpc(rpc::Rpc),
-    /// Performs a linearizable read, proposes the command if there is one, and responds from the state.
-    FromState(Option<Command>, StateResponder),
+    /// Performs a linearizable read, and then executes [`step`]s. The last one has the encoded response.
+    Steps {
+        /// What the steps read or change.
+        scope: Scope,
+        /// How long the steps may wait for a worker. `None` if they change nothing.
+        change: Option<Duration>,
+        /// Computes the first step.
+        first: Next<(), Vec<u8>>,
+    },
 }
 
 /// The rooms that a call reads or changes. It decides which regions answer the call.
@@ -201,37 +210,10 @@ pub enum Scope {
     Rooms(BTreeSet<RoomName>),
     /// The rooms of the ingresses in the response. [`ingress::merge_lists`] joins the regions' responses.
     Ingresses,
-}
-
-/// The replicated state around a request's command.
-#[derive(Clone, Copy, Debug)]
-pub struct States<'a> {
-    /// The result of the linearizable read.
-    pub before: &'a State,
-    /// A state that includes the command, and possibly later ones.
-    pub after: &'a State,
-}
-
-type Respond = dyn FnOnce(&ApiRequest<'_>, States<'_>) -> Result<Vec<u8>, ApiError> + Send;
-
-/// Encodes the response of a [`Call::FromState`].
-pub struct StateResponder(Box<Respond>, Scope);
-
-impl StateResponder {
-    /// Encodes the response to `request`.
-    ///
-    /// # Errors
-    ///
-    /// Returns `not_found` if the state lacks the request's subject.
-    pub fn finish(self, request: &ApiRequest<'_>, states: States<'_>) -> Result<Vec<u8>, ApiError> {
-        self.0(request, states)
-    }
-}
-
-impl fmt::Debug for StateResponder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("StateResponder")
-    }
+    /// One egress, whose id names its region.
+    Egress(EntryId),
+    /// The egresses of all regions. [`egress::merge_lists`] joins their responses.
+    Egresses,
 }
 
 impl Call {
@@ -245,27 +227,54 @@ impl Call {
             Self::Read(query) => query.scope(),
             Self::Send(send) => Scope::Room(send.room.clone()),
             Self::Rpc(rpc) => Scope::Room(rpc.room.clone()),
-            Self::FromState(_, responder) => responder.1.clone(),
+            Self::Steps { scope, .. } => scope.clone(),
         }
-    }
-
-    /// Returns a call whose response is the message that `respond` computes.
-    fn from_state<T: Described>(
-        scope: Scope,
-        command: Option<Command>,
-        respond: impl FnOnce(&ApiRequest<'_>, States<'_>) -> Result<T, ApiError> + Send + 'static,
-    ) -> Self {
-        let responder = StateResponder(
-            Box::new(|request, states| Ok(request.format.write(&respond(request, states)?))),
-            scope,
-        );
-        Self::FromState(command, responder)
     }
 }
 
 impl ApiRequest<'_> {
     fn read<T: Described>(&self) -> Result<T, ApiError> {
         self.format.read(self.body)
+    }
+
+    /// Returns a call that responds from the state.
+    fn query<T: Described + 'static>(
+        &self,
+        scope: Scope,
+        respond: impl FnOnce(Context<'_>) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<Call, ApiError> {
+        self.steps(scope, None, |context| respond(context).map(Step::Done))
+    }
+
+    /// Returns a call that changes something, and waits for no slow worker.
+    fn change<T: Described + 'static>(
+        &self,
+        scope: Scope,
+        first: impl FnOnce(Context<'_>) -> Steps<T> + Send + 'static,
+    ) -> Result<Call, ApiError> {
+        self.steps(scope, Some(Duration::ZERO), first)
+    }
+
+    fn steps<T: Described + 'static>(
+        &self,
+        scope: Scope,
+        change: Option<Duration>,
+        first: impl FnOnce(Context<'_>) -> Steps<T> + Send + 'static,
+    ) -> Result<Call, ApiError> {
+        let format = self.format;
+        let first = Next::new(move |context, ()| {
+            first(context)?.map(context, move |_, response| Ok(format.write(&response)))
+        });
+        Ok(Call::Steps {
+            scope,
+            change,
+            first,
+        })
+    }
+
+    /// Returns bits for a new record's id. A retried request gets the same, and so creates no second record.
+    fn id_bits(&self, ids: &mut IdSource) -> u64 {
+        digest(&self.request_id.unwrap_or_else(|| ids.request()))
     }
 
     fn require(&self, grant: impl Fn(&VideoGrant) -> bool) -> Result<(), ApiError> {
@@ -321,6 +330,20 @@ fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), ApiError> {
         Code::InvalidArgument,
         format!("{what} exceeds limits: {bytes} bytes, at most {limit}"),
     ))
+}
+
+/// Returns `invalid_argument` with `problem`, unless `is_valid`.
+fn ensure(is_valid: bool, problem: &str) -> Result<(), ApiError> {
+    is_valid.then_some(()).ok_or_else(|| invalid(problem))
+}
+
+fn invalid(problem: &str) -> ApiError {
+    ApiError::new(Code::InvalidArgument, problem)
+}
+
+/// Returns `given`, or `default` if that is empty.
+fn or(given: &str, default: &str) -> String {
+    if given.is_empty() { default } else { given }.to_owned()
 }
 
 /// Parses a participant identity. Returns `not_found` for an empty string, because no participant

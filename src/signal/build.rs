@@ -1,4 +1,4 @@
-//! Compiles the descriptors of LiveKit's server API for `json.rs`, without `protoc`.
+//! Compiles the descriptors of LiveKit's server API for `json.rs`, and the workers' messages, without `protoc`.
 //!
 //! The `livekit-protocol` crate ships the `.proto` files, but does not export their location.
 
@@ -9,18 +9,36 @@ use std::process::Command;
 /// The `livekit-protocol` version. A test in `json/tests.rs` checks that it equals the version
 /// in the workspace's `Cargo.toml`.
 const VERSION: &str = "0.8.2";
-const FILES: [&str; 3] = [
+const FILES: [&str; 6] = [
     "livekit_room.proto",
     "livekit_agent_dispatch.proto",
     "livekit_ingress.proto",
+    "livekit_egress.proto",
+    "livekit_sip.proto",
+    "livekit_webhook.proto",
+];
+/// The crate has no Rust types for these files. The last is in `proto`.
+const BUS_FILES: [&str; 5] = [
+    "rpc/io.proto",
+    "rpc/egress.proto",
+    "rpc/ingress.proto",
+    "rpc/sip.proto",
+    "bus.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed=proto");
     println!("cargo::rustc-env=LIVEKIT_PROTOCOL_VERSION={VERSION}");
     let include = in_registry_cache()
         .or_else(in_cargo_metadata)
         .ok_or("cannot find the .proto files of livekit-protocol: run `cargo fetch`")?;
+    prost_build::Config::new()
+        .disable_comments([".rpc"])
+        .compile_well_known_types()
+        .extern_path(".google.protobuf", "::pbjson_types")
+        .extern_path(".livekit", "::livekit_protocol")
+        .compile_fds(protox::compile(BUS_FILES, [&include, Path::new("proto")])?)?;
     let descriptors = protox::Compiler::new([include])?
         .include_imports(true)
         .include_source_info(false)

@@ -7,6 +7,7 @@ use flotilla_model::id::NodeId;
 use flotilla_model::room::{RoomOptions, RoomSetup};
 
 use crate::ice_servers::IceServer;
+use crate::seal::Cipher;
 use crate::token::Keys;
 
 /// The LiveKit server version that Flotilla is compatible with. Clients enable features by server
@@ -139,6 +140,20 @@ pub struct FallbackConfig {
     pub tcp_rtt_max: Option<Duration>,
 }
 
+/// The `ingress` section of the configuration. An empty URL is unset.
+#[derive(Clone, Debug, Default, serde::Deserialize)]
+#[serde(default)]
+pub struct IngressConfig {
+    /// The URL for WHIP encoders. If unset, it derives from the API request.
+    pub whip_base_url: Option<String>,
+    /// The ingress worker's URL for WHIP with transcoding. If unset, it is `whip_base_url`.
+    pub whip_worker_url: Option<String>,
+    /// The ingress worker's URL for RTMP.
+    pub rtmp_base_url: Option<String>,
+    /// Whether a URL input may have the scheme `udp`.
+    pub enable_udp_url_pull: bool,
+}
+
 /// The node settings that sessions and the server API use.
 #[derive(Clone, Debug)]
 pub struct SessionConfig {
@@ -174,8 +189,12 @@ pub struct SessionConfig {
     pub room_defaults: RoomOptions,
     /// Whether the server API may unmute tracks.
     pub remote_unmute: bool,
-    /// The URL that the Ingress API gives to encoders. `None` derives it from the API request.
-    pub whip_base_url: Option<String>,
+    /// Settings of the Ingress API.
+    pub ingress: IngressConfig,
+    /// Whether LiveKit's workers can connect: the node has `worker_bus` or `redis`.
+    pub has_bus: bool,
+    /// Seals credentials for the replicated state.
+    pub cipher: Cipher,
     /// Whether participants may store data blobs.
     pub data_blobs: bool,
     /// Whether clients may publish data tracks.
@@ -206,7 +225,7 @@ pub struct SessionConfig {
 }
 
 impl SessionConfig {
-    /// Creates a configuration with LiveKit's defaults.
+    /// Creates a configuration with LiveKit's defaults. A node must replace the cipher, whose key is public.
     #[must_use]
     pub fn new(node: NodeId, keys: Keys) -> Self {
         let codec = |mime: &str| EnabledCodec {
@@ -242,7 +261,9 @@ impl SessionConfig {
                 sync_streams: false,
             },
             remote_unmute: false,
-            whip_base_url: None,
+            ingress: IngressConfig::default(),
+            has_bus: false,
+            cipher: Cipher::new([0; 32], []),
             data_blobs: false,
             data_tracks: true,
             revoke_tokens_on_removal: false,
@@ -270,7 +291,7 @@ impl SessionConfig {
 }
 
 /// The requested settings of a room, before defaults are applied.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct RoomTemplate {
     /// The room options. A zero value means unset.
     pub options: RoomOptions,
@@ -278,4 +299,16 @@ pub struct RoomTemplate {
     pub metadata: String,
     /// The room's agent dispatches and webhooks.
     pub setup: RoomSetup,
+    /// The room's automatic egress.
+    pub egress: Option<EgressTemplate>,
+}
+
+/// Automatic egress with its credentials in plain text. `Debug` omits it.
+#[derive(Clone, PartialEq)]
+pub struct EgressTemplate(pub(crate) Box<livekit_protocol::RoomEgress>);
+
+impl std::fmt::Debug for EgressTemplate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("EgressTemplate")
+    }
 }

@@ -276,6 +276,7 @@ pub fn create_room_request(config: Option<&proto::RoomConfiguration>) -> proto::
         sync_streams: config.sync_streams,
         tags: config.tags,
         agents: config.agents,
+        egress: config.egress,
         ..proto::CreateRoomRequest::default()
     }
 }

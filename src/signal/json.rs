@@ -21,7 +21,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// Request fields of unsupported features. They are ignored regardless of their content.
-const IGNORED_FIELDS: [&str; 2] = ["egress", "replay_enabled"];
+const IGNORED_FIELDS: [&str; 1] = ["replay_enabled"];
 
 /// A LiveKit message with a protobuf descriptor.
 pub(crate) trait Described: prost::Message + Default {
@@ -54,7 +54,7 @@ macro_rules! describe {
 
 pub(crate) use describe;
 
-describe! { RoomConfiguration ParticipantPermission WorkerMessage }
+describe! { RoomConfiguration ParticipantPermission WorkerMessage WebhookEvent }
 
 /// An error from decoding JSON into a message.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -145,6 +145,13 @@ pub(crate) fn write<T: Described>(message: &T) -> Vec<u8> {
     serialize(&message.encode_to_vec(), &T::descriptor())
 }
 
+/// Encodes a message with camel case names and without default values, as in LiveKit's webhooks. Returns `None`
+/// if a duration or a timestamp is outside the range of JSON, for which [`write`] must not be called.
+pub(crate) fn write_compact<T: Described>(message: &T) -> Option<Vec<u8>> {
+    serde_json::to_vec(&DynamicMessage::decode(T::descriptor(), &message.encode_to_vec()[..]).ok()?)
+        .ok()
+}
+
 fn serialize(encoded: &[u8], message: &MessageDescriptor) -> Vec<u8> {
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
@@ -152,7 +159,7 @@ fn serialize(encoded: &[u8], message: &MessageDescriptor) -> Vec<u8> {
     let mut value = DynamicMessage::decode(message.clone(), encoded)
         .expect("the descriptor and the generated code have the same source")
         .serialize_with_options(serde_json::value::Serializer, &options)
-        .expect("responses contain no well-known type with a restricted range");
+        .expect("durations and timestamps are checked before they are stored");
     add_nulls(&mut value, message);
     value.to_string().into_bytes()
 }

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use flotilla_model::agent::AgentRequest;
 use flotilla_model::command::CreateRoom;
 use flotilla_model::id::RoomName;
+use flotilla_model::operation::AutoEgress;
 use flotilla_model::room::RoomSetup;
 use livekit_protocol as proto;
 use thiserror::Error;
 
-use crate::config::{RoomTemplate, SessionConfig};
+use crate::config::{EgressTemplate, RoomTemplate, SessionConfig};
 use crate::convert;
 use crate::id_source::IdSource;
 use crate::token::{Claims, RoomConfigClaim};
@@ -33,6 +34,9 @@ impl From<proto::CreateRoomRequest> for RoomTemplate {
         Self {
             options: convert::room_options(&request),
             metadata: request.metadata,
+            egress: request
+                .egress
+                .map(|egress| EgressTemplate(Box::new(egress))),
             setup: RoomSetup {
                 agents: request.agents.into_iter().map(agent_request).collect(),
                 ..RoomSetup::default()
@@ -88,8 +92,23 @@ impl RoomTemplate {
         if self.setup.agents.is_empty() {
             self.setup.agents.clone_from(&base.setup.agents);
         }
+        self.egress = self.egress.or_else(|| base.egress.clone());
         self.setup.webhooks.extend(base.setup.webhooks.clone());
         Ok(self)
+    }
+
+    /// Returns what to add to the room, with its automatic egress sealed.
+    #[must_use]
+    pub fn into_setup(self, config: &SessionConfig) -> RoomSetup {
+        let egress = self.egress.map(|EgressTemplate(egress)| {
+if egress == Box::default() {
+tracing::warn!("a room's `egress` has none of `room`, `participant` and `tracks`, so nothing is recorded; see docs/workers.md");
+}
+Arc::new(AutoEgress { reseals: 0, sealed: config.cipher.seal(&egress), records_room: egress.room.is_some(), records_participants: egress.participant.is_some(), records_tracks: egress.tracks.is_some() }) });
+        RoomSetup {
+            egress,
+            ..self.setup
+        }
     }
 
     /// Applies the defaults, and returns the parameters for creating the room.

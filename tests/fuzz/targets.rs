@@ -17,12 +17,14 @@ use flotilla_media::receive::svc::Splitter;
 use flotilla_media::{codec, peer, rtp};
 use flotilla_model::encoding;
 use flotilla_model::id::{BootId, Identity, NodeId, UnixMillis};
+use flotilla_signal::api::io_info::IoMethod;
+use flotilla_signal::api::step::Context;
 use flotilla_signal::api::{self, ApiRequest, Format};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{self, Endpoint};
 use flotilla_signal::id_source::IdSource;
-use flotilla_signal::token::{self, Claims, Keys, VideoGrant};
-use flotilla_signal::{data, wire};
+use flotilla_signal::token::{self, Claims, Keys, SipGrant, VideoGrant};
+use flotilla_signal::{data, psrpc, resp, wire};
 
 #[path = "targets/draw.rs"]
 mod draw;
@@ -48,6 +50,8 @@ pub(crate) type Target = (&'static str, fn(&[u8]));
 pub(crate) const TARGETS: &[Target] = &[
     ("signal_binary", signal_binary),
     ("signal_text", signal_text),
+    ("psrpc", psrpc_payload),
+    ("resp", resp_stream),
     ("join_request", join_request),
     ("upgrade_query", upgrade_query),
     ("token", verify_token),
@@ -161,9 +165,14 @@ fn room_service_call(bytes: &[u8]) {
             room_create: true,
             room_list: true,
             ingress_admin: true,
+            room_record: true,
             room_admin: true,
             room: "room".to_owned(),
             ..VideoGrant::default()
+        }),
+        sip: Some(SipGrant {
+            admin: true,
+            call: true,
         }),
         ..Claims::default()
     };
@@ -181,7 +190,50 @@ fn room_service_call(bytes: &[u8]) {
         request_id: None,
         now: UnixMillis(0),
     };
-    let _ = method.parse(&request, &mut IdSource::new([7; 32]));
+    if let Ok(api::Call::Steps { first, .. }) = method.parse(&request, &mut IdSource::new([7; 32]))
+    {
+        let _ = first.resume(
+            Context {
+                state: &Default::default(),
+                config: request.config,
+                now: request.now,
+            },
+            (),
+        );
+    }
+}
+
+/// A payload from the workers' bus. Each method gets the body of a request.
+fn psrpc_payload(bytes: &[u8]) {
+    let Some(message) = psrpc::Message::decode(bytes) else {
+        return;
+    };
+    let written = message.encode();
+    assert_eq!(
+        psrpc::Message::decode(&written)
+            .expect("encoded output decodes")
+            .encode(),
+        written
+    );
+    if let psrpc::Message::Request(request) = message {
+        let context = Context {
+            state: &Default::default(),
+            config: &SessionConfig::new(NodeId(1), keys()),
+            now: UnixMillis(0),
+        };
+        for method in IoMethod::all() {
+            let _ = (method.handle)(context, &request.body, &mut IdSource::new([7; 32]));
+        }
+    }
+}
+
+/// The bytes from a client of the embedded bus.
+fn resp_stream(bytes: &[u8]) {
+    let mut connection = resp::Connection::new("secret");
+    let mut input = bytes.into();
+    while let Ok(Some(action)) = connection.poll(&mut input) {
+        assert!(connection.is_authenticated() || matches!(action, resp::Action::Reply(_)));
+    }
 }
 
 fn log_entry(bytes: &[u8]) {

@@ -10,6 +10,7 @@ use super::{root, sources};
 const NODE: &[&str] = &[
     "run",
     "api",
+    "bus",
     "control",
     "session",
     "takeover",
@@ -28,6 +29,7 @@ const NODE: &[&str] = &[
     "receipt",
     "proposal",
     "secret",
+    "tls",
     "clock",
 ];
 
@@ -37,8 +39,8 @@ const MEDIA: &str = "engine forward event stats command turn bwe send relay rece
     contain id discard test_epoch";
 
 /// The same for `src/signal`.
-const SIGNAL: &str = "agent api session whip roster connect wire room_config convert data fixture \
-    config ice_servers token json id_source media quirks proto";
+const SIGNAL: &str = "agent api session whip roster connect wire room_config convert data psrpc fixture \
+    config ice_servers token json resp seal id_source media quirks proto";
 
 #[test]
 fn node_crate_modules_import_only_from_lower_layers() {

@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 
 use anyhow::bail;
-use flotilla_config::{Config, ICE_TCP_PORT, Secret, keys};
+use flotilla_config::{BusConfig, Config, ICE_TCP_PORT, Secret, keys};
 use flotilla_node::run::BootstrapMode;
 
 use super::{ConfigArgs, print, setting};
@@ -87,11 +87,13 @@ fn load(args: &ConfigArgs) -> anyhow::Result<(Config, BootstrapMode)> {
         return Ok((config, BootstrapMode::Never));
     }
     // Each node would form its own cluster, which would split rooms.
-    if let Some(server) = &config.remote_redis {
+    if let Some(server) = config.bus.as_ref().and_then(BusConfig::remote_redis)
+        && config.bootstrap_expect.is_none()
+    {
         bail!(
-            "`redis` names {server}, so several nodes may expect to meet there, but Flotilla uses no Redis. \
-             Set cluster.secret, cluster.seeds and cluster.bootstrap_expect instead, or remove `redis` \
-             for a single node; see docs/migrating-from-livekit.md"
+            "`redis` names {server}, so several nodes may expect to meet there, but Flotilla uses Redis only for \
+             LiveKit's workers. Also set cluster.secret, cluster.seeds and cluster.bootstrap_expect. For a single \
+             node, set only `cluster.bootstrap_expect: 1`; see docs/migrating-from-livekit.md"
         );
     }
     if config.secret.is_none() {
@@ -138,6 +140,15 @@ pub(super) fn ports(config: &Config) {
         ("TCP", turn.tls_port, "TURN over TLS"),
         ("TCP", config.cluster_bind.port(), "other nodes only"),
         ("TCP", config.admin_bind.port(), "admin; keep it private"),
+        (
+            "TCP",
+            config
+                .bus
+                .as_ref()
+                .and_then(BusConfig::bind)
+                .map_or(0, |bind| bind.port()),
+            "LiveKit's workers; keep it private",
+        ),
         (
             "TCP",
             config.prometheus_port.unwrap_or(0),

@@ -87,7 +87,7 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
         age(&restored)
     );
     if restored.lacks_catalog {
-        lost += "\nThe catalog is lost, with its ingresses and stream keys, because the backup has another cluster secret.";
+        lost += "\nThe catalog is lost, with its ingresses, SIP trunks and dispatch rules, because the backup has another cluster secret.";
     } else if !restored.catalog.is_empty() {
         lost += "\nThese records and their secrets are valid, even if you have deleted or disabled them since:";
         for entry in restored.catalog.iter().take(ENTRIES_LISTED_MAX) {

@@ -3,8 +3,20 @@
 
 const GROUPS: &[(&str, &[&str])] = &[
     (
-        "Flotilla uses no Redis; several nodes need cluster.secret, cluster.seeds and cluster.bootstrap_expect",
-        &["redis"],
+        "a node stores nothing in Redis, and has two connections with fixed timeouts",
+        &[
+            "redis.db",
+            "redis.dial_timeout",
+            "redis.read_timeout",
+            "redis.write_timeout",
+            "redis.max_redirects",
+            "redis.pool_timeout",
+            "redis.pool_size",
+        ],
+    ),
+    (
+        "LiveKit's server has no key in it either; the SIP worker has its own file",
+        &["sip"],
     ),
     (
         "nodes coordinate through Raft and need no external service",
@@ -108,8 +120,6 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.enable_warp",
             "audio",
             "video",
-            "ingress.rtmp_base_url",
-            "sip",
             "metric",
             "trace",
             "prometheus.room_exclude_regex",

@@ -1,4 +1,4 @@
-//! Descriptions of the `webhook.*` and `ingress.*` configuration keys.
+//! Descriptions of the keys for webhooks, ingress and LiveKit's workers.
 
 use super::{Key, list, node};
 
@@ -61,6 +61,132 @@ pub(super) const KEYS: &[Key] = &[
         "ingress.whip_base_url",
         "URL",
         "`/w` at the host of the API request",
-        "The URL that the Ingress API gives to encoders. It must lead to `/w` on the nodes.",
+        "The URL that the Ingress API gives to WHIP encoders. It must lead to `/w` on the nodes, or on the ingress worker.",
+    ),
+    node(
+        "ingress.whip_worker_url",
+        "URL",
+        "`whip_base_url`",
+        "The same for WHIP with transcoding. It must lead to `/w` on the ingress worker.",
+    ),
+    node(
+        "ingress.rtmp_base_url",
+        "URL",
+        "none",
+        "The URL that the Ingress API gives to RTMP encoders, such as `rtmp://example.com/x`. It must lead to the ingress worker.",
+    ),
+    node(
+        "ingress.enable_udp_url_pull",
+        "true or false",
+        "false",
+        "Permit `udp://` as the source of an ingress with URL input.",
+    ),
+    node(
+        "worker_bus.password",
+        "text, at least 16 characters",
+        "none",
+        "Serve the bus for LiveKit's workers, which need this password (workers.md). Set it on all nodes, and remove `redis`.",
+    ),
+    node(
+        "worker_bus.password_file",
+        "path",
+        "none",
+        "A file that holds `password`.",
+    ),
+    node(
+        "worker_bus.bind",
+        "address:port",
+        "127.0.0.1:6379",
+        "Where workers connect as if to Redis. The port has no TLS: keep it on a private network.",
+    ),
+    node(
+        "redis.address",
+        "host:port",
+        "none",
+        "A Redis server as the bus for LiveKit's workers (workers.md). The nodes use it for nothing else.",
+    ),
+    node(
+        "redis.username",
+        "text",
+        "none",
+        "The ACL user. It needs `PING`, `PUBLISH`, `SUBSCRIBE` and `PUBSUB`, on all channels.",
+    ),
+    node(
+        "redis.password",
+        "text",
+        "none",
+        "The password for the server.",
+    ),
+    list(node(
+        "redis.sentinel_addresses",
+        "list of host:port",
+        "none",
+        "Sentinels that name the server. They replace `address`.",
+    )),
+    node(
+        "redis.sentinel_master_name",
+        "text",
+        "none",
+        "The name under which the sentinels know the server.",
+    ),
+    node(
+        "redis.sentinel_username",
+        "text",
+        "none",
+        "The ACL user for the sentinels.",
+    ),
+    node(
+        "redis.sentinel_password",
+        "text",
+        "none",
+        "The password for the sentinels.",
+    ),
+    list(node(
+        "redis.cluster_addresses",
+        "list of host:port",
+        "none",
+        "Members of a Redis Cluster. They replace `address`.",
+    )),
+    node(
+        "redis.use_tls",
+        "true or false",
+        "false",
+        "Connect with TLS, and trust the system's authorities.",
+    ),
+    node(
+        "redis.tls.enabled",
+        "true or false",
+        "false",
+        "Connect with TLS, as the other keys of `tls` say.",
+    ),
+    node(
+        "redis.tls.insecure",
+        "true or false",
+        "false",
+        "Accept any certificate. Anybody on the path can then read credentials.",
+    ),
+    node(
+        "redis.tls.server_name",
+        "text",
+        "the address's host",
+        "The name in the server's certificate.",
+    ),
+    node(
+        "redis.tls.ca_cert_file",
+        "path",
+        "the system's",
+        "A PEM file with the authorities to trust.",
+    ),
+    node(
+        "redis.tls.client_cert_file",
+        "path",
+        "none",
+        "A PEM file with the node's certificate chain.",
+    ),
+    node(
+        "redis.tls.client_key_file",
+        "path",
+        "none",
+        "A PEM file with that certificate's key.",
     ),
 ];

@@ -16,6 +16,7 @@ use crate::event::{Event, RoomEvent};
 use crate::id::{DispatchId, JobId, Region, RoomName, UnixMillis, Version, WorkerId};
 use crate::limit;
 use crate::map::{Map, changes};
+use crate::operation::Recorded;
 use crate::participant::LeaveReason;
 use crate::room::{Room, RoomSetup};
 
@@ -166,10 +167,21 @@ impl State {
             setup.agents.len(),
             limit::DISPATCHES_MAX,
         )?;
-        let dispatches = !setup.is_repeated || !self.rooms.contains_key(room);
+        setup
+            .egress
+            .iter()
+            .try_for_each(|egress| limit::check_sealed(&egress.sealed))?;
+        let is_new = !self.rooms.contains_key(room);
         let reply = run(self, context)?;
         self.add_room_webhooks(room, &setup.webhooks);
-        if dispatches {
+        if is_new
+            && let Some(egress) = &setup.egress
+            && let Some(room) = self.merge_auto_egress(room, Some(egress))
+            && egress.records_room
+        {
+            self.record_once(context.at, &room, Recorded::Room);
+        }
+        if is_new || !setup.is_repeated {
             self.dispatch_missing_agents(context, room, &setup.agents);
         }
         Ok(reply)

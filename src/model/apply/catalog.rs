@@ -72,10 +72,12 @@ impl State {
                 )?;
                 value.clone()
             }
-            CatalogCommand::Update(_, patch) => {
-                let mut value = current()?;
-                patch.apply_to(&mut value);
-                value
+            CatalogCommand::Replace(value, expected) => {
+                current()?;
+                if known.is_some_and(|one| one.written_at != *expected) {
+                    return Err(Rejection::ConcurrentChange);
+                }
+                value.clone()
             }
             CatalogCommand::Delete(_) => {
                 let mut value = current()?;
@@ -112,7 +114,7 @@ impl State {
     }
 
     /// Returns the entry that `entry` replaces.
-    fn store_entry(&mut self, entry: Arc<Entry>) -> Option<Arc<Entry>> {
+    pub(super) fn store_entry(&mut self, entry: Arc<Entry>) -> Option<Arc<Entry>> {
         let key = entry.value.key();
         let after = entry.expires_at();
         let replaced = self
@@ -143,12 +145,12 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::Patch;
     use crate::command::{Command, LoggedCommand};
     use crate::encoding::{decode_snapshot, encode_snapshot};
     use crate::fixture::{join, node};
     use crate::id::{RequestId, UnixMillis};
-    use crate::ingress::{ID_ATTRIBUTE, Ingress, IngressSettings, StreamKey};
+    use crate::ingress::{ID_ATTRIBUTE, Ingress, IngressSettings};
+    use crate::sealed::Sealed;
 
     fn key() -> EntryKey {
         EntryKind::Ingress.key("IN_1".into())
@@ -182,6 +184,19 @@ mod tests {
         }
     }
 
+    fn ingress(settings: IngressSettings) -> Value {
+        Value::Ingress(Ingress {
+            id: key().id,
+            sealed: Sealed(vec![1]),
+            region: "eu".into(),
+            settings,
+        })
+    }
+
+    fn update(settings: IngressSettings) -> CatalogCommand {
+        CatalogCommand::Replace(ingress(settings), UnixMillis(1))
+    }
+
     fn encoder_join() -> Command {
         let mut command = join("show", "obs", 1);
         if let Command::Join(join) = &mut command {
@@ -194,26 +209,21 @@ mod tests {
     fn publishing() -> State {
         let mut state = State::default();
         apply(&mut state, 1, Command::PutNode(node(1))).expect("accepted");
-        let create = CatalogCommand::Create(Value::Ingress(Ingress {
-            id: key().id,
-            stream_key: StreamKey("secret".into()),
-            settings: settings("first", "show"),
-        }));
+        let create = CatalogCommand::Create(ingress(settings("first", "show")));
         change(&mut state, 1, create);
         apply(&mut state, 1, encoder_join()).expect("accepted");
-        assert!(!format!("{state:?}").contains("secret"));
+
         state
     }
 
     #[test]
     fn publisher_stays_only_while_its_ingress_admits_it() {
-        let update = |given| CatalogCommand::Update(key(), Patch::Ingress(given));
         let disabled = IngressSettings {
             is_enabled: Some(false),
-            ..settings("", "")
+            ..settings("", "show")
         };
         for (command, stays) in [
-            (update(settings("second", "")), true),
+            (update(settings("second", "show")), true),
             (update(settings("", "other")), false),
             (update(disabled), false),
             (CatalogCommand::Delete(key()), false),
@@ -228,8 +238,33 @@ mod tests {
     }
 
     #[test]
+    fn update_from_an_outdated_read_is_refused() {
+        let mut state = publishing();
+        change(&mut state, 1, update(settings("second", "show")));
+        assert_eq!(
+            apply(&mut state, 1, update(settings("third", "show")).into()),
+            Err(Rejection::ConcurrentChange)
+        );
+    }
+
+    #[test]
+    fn resealed_entry_replaces_its_copies_but_no_update() {
+        let mut state = publishing();
+        let copy = Arc::clone(state.entry(&key()).expect("stored"));
+        for one in state.reseals(|_| Some(Sealed(vec![2]))) {
+            state.reseal(&one);
+        }
+        let resealed = state.entry(&key()).expect("stored");
+        assert_eq!(resealed.value.sealed().0, [2]);
+        assert!(resealed.supersedes(&copy));
+        assert!(
+            change(&mut publishing(), 9, update(settings("second", "show"))).supersedes(resealed)
+        );
+    }
+
+    #[test]
     fn regions_agree_on_concurrent_changes_in_any_order() {
-        let rename = |name| CatalogCommand::Update(key(), Patch::Ingress(settings(name, "")));
+        let rename = |name| update(settings(name, "show"));
         let early = change(&mut publishing(), 5, rename("early"));
         let late = change(&mut publishing(), 9, rename("late"));
         let deleted = change(&mut publishing(), 2, CatalogCommand::Delete(key()));

@@ -29,6 +29,7 @@ impl State {
                     rooms += 1;
                 }
                 Due::Dispatch(room, _) => _ = context.to_schedule.insert(room),
+                Due::Operation(id) => self.end_operation(&id),
                 Due::Entry(key) => self.end_entry(&key),
                 Due::Tombstone(subject) => self.end_tombstone(&subject),
                 Due::Revocation(key) => self.end_revocation(key),

@@ -46,7 +46,7 @@ impl State {
                 true
             }
             Some(_) => false,
-            None => *command != Command::Expire,
+            None => !matches!(command, Command::Expire | Command::Reseal(_)),
         };
         for name in &names {
             let had_room = before.rooms.contains_key(name);
@@ -65,6 +65,9 @@ impl State {
         }
         for name in &names {
             self.note_room_change(name, before, is_write);
+        }
+        if is_write {
+            self.note_operation_changes(before);
         }
         if self.concerns_all_regions(command, before) {
             self.regions.changed = self.revision;

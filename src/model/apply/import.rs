@@ -131,6 +131,7 @@ impl State {
             Record::Dispatch(room, id, dispatch) => {
                 self.import_dispatch(context, from, (room, id), Some(dispatch))
             }
+            Record::Operation(operation) => self.merge_operation(context.at, operation),
             Record::Entry(entry) => self.merge_entry(context, entry),
             Record::Webhooks(room, webhooks) => self.add_room_webhooks(room, webhooks),
             Record::Participant(room, participant) => {
@@ -151,6 +152,7 @@ impl State {
 
     fn withdraw(&mut self, context: &mut Context<'_>, from: &Region, key: &Key) -> bool {
         match key {
+            Key::Operation(id) => self.withdraw_operation(from, id),
             Key::Node(node) => self.withdraw_node(context, from, *node),
             Key::Worker(id) => self.put_worker(context, id, None),
             Key::Dispatch(room, id) => self.import_dispatch(context, from, (room, id), None),
@@ -377,6 +379,9 @@ impl State {
             }
             Some(room) => {
                 self.merge_room(context, &room, header)
+                    | self
+                        .merge_auto_egress(name, header.egress.as_ref())
+                        .is_some()
                     | self.hold_if_ahead(context.at, &room, from, header)
             }
             None if !(is_alive || is_open && is_requested())
@@ -389,6 +394,7 @@ impl State {
                 let options = header.options.clone();
                 let mut room = Room::new(name.clone(), sid, options, header.created_at);
                 room.metadata.clone_from(&header.metadata);
+                room.services.egress.clone_from(&header.egress);
                 room.written = Some(Arc::new(header.stamps.clone()));
                 room.close_at = header
                     .close_at
@@ -423,6 +429,7 @@ impl State {
         edit.room.metadata.clone_from(&header.metadata);
         edit.room.written = Some(Arc::new(header.stamps.clone()));
         edit.room.services.webhooks.clear();
+        edit.room.services.egress.clone_from(&header.egress);
         edit.push(RoomEvent::Updated);
         edit.finish(context);
         true

@@ -6,9 +6,10 @@ use super::{Context, State};
 use crate::catalog::{Entry, EntryKind, Value};
 use crate::command::{Join, Rejection};
 use crate::id::{EntryId, Identity, RoomName};
-use crate::ingress::{Ingress, IngressSettings, StreamKey, id_of};
+use crate::ingress::{Ingress, IngressSettings, id_of};
 use crate::participant::{LeaveReason, Participant};
 use crate::room::Room;
+use crate::sealed::Sealed;
 use crate::webhook::Notice;
 
 impl State {
@@ -63,9 +64,13 @@ impl State {
             Notice::Left(one, reason) => (one, Some(*reason)),
             _ => return None,
         };
+        // A worker joins with signalling, and reports its streams itself.
+        if publisher.has_signalling() {
+            return None;
+        }
         let known = self.entry(&EntryKind::Ingress.key(publisher.ingress.clone()?))?;
         let ingress = Box::new(Ingress {
-            stream_key: StreamKey::default(),
+            sealed: Sealed::default(),
             ..known.value.ingress()?.clone()
         });
         Some(Notice::Ingress(ingress, Arc::clone(publisher), end))

@@ -3,6 +3,7 @@
 mod audience;
 mod formats;
 mod nodes;
+mod operations;
 mod owners;
 mod property;
 mod routes;

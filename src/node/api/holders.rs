@@ -13,8 +13,8 @@ use axum::response::Response;
 use flotilla_control::holders::{is_out_of_reach, substitutes};
 use flotilla_model::State;
 use flotilla_model::holders::RoomHash;
-use flotilla_model::id::{Identity, Region, RoomName};
-use flotilla_signal::api::{ApiError, Call, Code, Format, Query, ingress, room};
+use flotilla_model::id::{EntryId, Identity, Region, RoomName};
+use flotilla_signal::api::{ApiError, Call, Code, Format, Query, egress, ingress, room};
 use flotilla_signal::connect::Connect;
 use futures_util::future::join_all;
 
@@ -70,6 +70,12 @@ fn decline() -> Response {
         DECLINED.as_u16(),
         "this region does not have the room or participant",
     )
+}
+
+fn interrupted(region: &Region) -> ApiError {
+    unavailable(format!(
+        "region {region} has stopped responding; the call may have taken effect"
+    ))
 }
 
 impl Shared {
@@ -350,14 +356,7 @@ impl Shared {
                     Outcome::Response(response) => return Ok(Some(response)),
                     Outcome::Declined => _ = declined.insert(region.clone()),
                     Outcome::Unsent => {}
-                    Outcome::Interrupted => {
-                        return Err(ApiError::new(
-                            Code::Unavailable,
-                            format!(
-                                "region {region} has stopped responding; the call may have taken effect"
-                            ),
-                        ));
-                    }
+                    Outcome::Interrupted => return Err(interrupted(region)),
                 }
             }
             if is_listed && !has_room {
@@ -378,6 +377,58 @@ impl Shared {
             return Err(ApiError::new(Code::Unavailable, OUT_OF_REACH));
         }
         Ok(None)
+    }
+
+    /// Passes an API call to the region of an egress, or else to its backup region. Returns `None` if that is this one.
+    pub(super) async fn call_in_region_of(
+        &self,
+        id: &EntryId,
+        request: &mut Parts,
+        body: &Bytes,
+    ) -> Result<Option<Response>, ApiError> {
+        let state = self.group.state();
+        let (Some(owner), None) = (
+            state.regions.of_egress(id),
+            request.extensions.get::<Forwarded>(),
+        ) else {
+            return Ok(None);
+        };
+        for region in state.regions.holder_and_backups(owner).collect::<Vec<_>>() {
+            if Some(region) == state.regions.own_name() {
+                return Ok(None);
+            }
+            match self.send_to(region, request, body).await {
+                Outcome::Response(response) => return Ok(Some(response)),
+                Outcome::Interrupted => return Err(interrupted(region)),
+                Outcome::Declined | Outcome::Unsent => {}
+            }
+        }
+        Err(unavailable(
+            "the regions that have this egress do not respond; try again",
+        ))
+    }
+
+    /// Completes this region's response to `ListEgress` with those of all others that answer.
+    pub(super) async fn complete_egresses(
+        &self,
+        own: Vec<u8>,
+        format: Format,
+        request: &Parts,
+        body: &Bytes,
+    ) -> Result<Vec<u8>, ApiError> {
+        let state = self.group.state();
+        if state.regions.own.is_none() || request.extensions.get::<Forwarded>().is_some() {
+            return Ok(own);
+        }
+        let mut all = self
+            .parts_of(
+                state.regions.others().map(|(region, _)| region).collect(),
+                request,
+                body,
+            )
+            .await;
+        all.push(own);
+        egress::merge_lists(format, &all)
     }
 
     /// Answers `ListRooms` from the holders of `names`, or from all regions. A full list lacks the rooms of a
@@ -485,6 +536,16 @@ impl Shared {
             .iter()
             .flat_map(|name| state.missing_holders(name))
             .collect();
+        ingress::merge_lists(format, &own, &self.parts_of(holders, request, body).await)
+    }
+
+    /// Returns the responses of other regions for the parts of `holders`.
+    async fn parts_of(
+        &self,
+        holders: BTreeSet<&Region>,
+        request: &Parts,
+        body: &Bytes,
+    ) -> Vec<Vec<u8>> {
         let parts = join_all(
             holders
                 .into_iter()
@@ -495,7 +556,7 @@ impl Shared {
             Part::Here => None,
             Part::Response(part) => Some(part),
         });
-        ingress::merge_lists(format, &own, &others.collect::<Vec<_>>())
+        others.collect()
     }
 
     /// Sends a request for a list to `holder`, or else to its backup region.
@@ -527,16 +588,26 @@ impl Shared {
 #[derive(Clone, Copy, Default)]
 pub(super) struct CallKind {
     is_write: bool,
-    /// How long the call may wait for a client.
+    /// How long the call may wait for a client or a worker.
     wait: Duration,
 }
 
 impl CallKind {
     pub(super) const fn of(call: &Call) -> Self {
         Self {
-            is_write: matches!(call, Call::Propose { .. } | Call::FromState(Some(_), _)),
+            is_write: matches!(
+                call,
+                Call::Propose { .. }
+                    | Call::Steps {
+                        change: Some(_),
+                        ..
+                    }
+            ),
             wait: match call {
                 Call::Rpc(rpc) => rpc.timeout,
+                Call::Steps {
+                    change: Some(wait), ..
+                } => *wait,
                 _ => Duration::ZERO,
             },
         }

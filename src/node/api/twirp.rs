@@ -14,8 +14,9 @@ use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{Identity, RequestId, RoomName};
 use flotilla_model::room::Room;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
+use flotilla_signal::api::step::Next;
 use flotilla_signal::api::{
-    ApiError, ApiRequest, Call, Code, Format, Method, Query, Scope, SendData, States,
+    ApiError, ApiRequest, Call, Code, Format, Method, Query, Scope, SendData,
 };
 use flotilla_signal::convert::participant_info;
 use flotilla_signal::id_source::IdSource;
@@ -100,7 +101,7 @@ fn respond(status: u16, content_type: &'static str, body: Body) -> Response {
 }
 
 async fn answer(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     method: Result<Method, ApiError>,
     head: &mut Parts,
     body: Body,
@@ -139,11 +140,16 @@ async fn answer(
             .with_rooms(|rooms, _| rooms.viewer_counts()),
     };
     let call = method.parse(&request, &mut IdSource::new(seed))?;
-    if let Scope::Room(room) = call.scope()
-        && let Some(response) = shared
-            .call_in_other_region(&room, CallKind::of(&call), head, &body)
-            .await?
-    {
+    let elsewhere = match call.scope() {
+        Scope::Room(room) => {
+            shared
+                .call_in_other_region(&room, CallKind::of(&call), head, &body)
+                .await?
+        }
+        Scope::Egress(id) => shared.call_in_region_of(&id, head, &body).await?,
+        _ => None,
+    };
+    if let Some(response) = elsewhere {
         return Ok(response);
     }
     Ok(respond(
@@ -155,7 +161,7 @@ async fn answer(
 
 /// Executes a call in this region, and returns the body of its response.
 async fn run(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     call: Call,
     request: &ApiRequest<'_>,
     head: &Parts,
@@ -183,28 +189,31 @@ async fn run(
             })?;
             body
         }
-        Call::FromState(command, responder) => {
-            let before = match &scope {
+        Call::Steps { first, .. } => {
+            match &scope {
                 Scope::Room(room) => read(shared, room).await?,
+                Scope::Egress(_) | Scope::Egresses => {
+                    shared.group.read().await.map_err(unavailable)?
+                }
                 _ if head.extensions.get::<Forwarded>().is_some() => shared.read_or_local().await,
                 _ => shared.sessions.remote.read().await.map_err(unavailable)?,
             };
-            if let Some(command) = command {
-                execute(shared, headers, id, command)
-                    .await?
-                    .map_err(|error| ApiError::from(&error))?;
-            }
-            let states = States {
-                before: &before,
-                after: &shared.group.state(),
-            };
-            let own = responder.finish(request, states)?;
-            if scope == Scope::Ingresses {
-                shared
-                    .complete_ingresses(own, request.format, head, body)
-                    .await?
-            } else {
-                own
+            // A caller that gives up must not interrupt the steps between a worker's answer and its record.
+            let own = tokio::spawn(run_steps(shared.clone(), headers.clone(), id, first))
+                .await
+                .map_err(unavailable)??;
+            match scope {
+                Scope::Ingresses => {
+                    shared
+                        .complete_ingresses(own, request.format, head, body)
+                        .await?
+                }
+                Scope::Egresses => {
+                    shared
+                        .complete_egresses(own, request.format, head, body)
+                        .await?
+                }
+                _ => own,
             }
         }
         Call::Rpc(rpc) => perform_rpc(shared, &rpc).await?,
@@ -219,6 +228,47 @@ async fn run(
         Call::Send(send) => send_data(shared, &send).await?,
     };
     Ok(response.into())
+}
+
+async fn run_steps(
+    shared: Arc<Shared>,
+    headers: HeaderMap,
+    id: RequestId,
+    first: Next<(), Vec<u8>>,
+) -> Result<Vec<u8>, ApiError> {
+    let shared = &*shared;
+    let headers = &headers;
+    let mut proposals = 0;
+    let propose = |command: Command| {
+        // The lowest bits of an id number the attempts of one command.
+        let request = RequestId(id.0 ^ (proposals << 8));
+        proposals += 1;
+        async move {
+            if let Some((room, _)) = command.participant() {
+                shared
+                    .sessions
+                    .executor
+                    .import(room)
+                    .await
+                    .map_err(unavailable)?;
+            }
+            let result = match command {
+                // A retry must learn that the first attempt has begun the call. No rate limit may hide a worker's answer.
+                Command::Operation(_) => shared
+                    .sessions
+                    .executor
+                    .execute(new_request(), command, Durability::OneRegion)
+                    .await
+                    .map_err(CommitError::from),
+                _ => execute(shared, headers, request, command).await?,
+            };
+            Ok(result.map(drop))
+        }
+    };
+    shared
+        .runner
+        .run(|context| first.resume(context, ()), propose)
+        .await
 }
 
 /// Runs a read-only request. The viewers of a room come from its audience nodes.
@@ -287,10 +337,6 @@ async fn admit(
     method: Result<Method, ApiError>,
     headers: &HeaderMap,
 ) -> Result<(Method, Format, Claims), ApiError> {
-    // Only an authenticated caller learns that a service is missing.
-    if matches!(&method, Err(error) if error.code == Code::Unavailable) {
-        shared.verify(bearer(headers)).await?;
-    }
     let method = method?;
     let content_type = header_text(headers, header::CONTENT_TYPE).unwrap_or_default();
     let format = Format::of(content_type).map_err(|error| {

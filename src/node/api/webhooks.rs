@@ -13,20 +13,20 @@ use flotilla_model::State;
 use flotilla_model::command::Command;
 use flotilla_model::id::NodeId;
 use flotilla_model::webhook::{Receiver, Webhook, WebhookCommand};
-use flotilla_raft::{Group, ProposeError, Role};
+use flotilla_raft::{Group, ProposeError};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::clock::sleep_until;
-use crate::proposal::{can_change, new_request};
+use crate::proposal::{leads, new_request};
 
 mod client;
 mod connect;
 mod post;
 mod proxy;
-mod tls;
+
 pub mod viewers;
 
 pub use post::Poster;
@@ -96,11 +96,6 @@ pub async fn deliver(group: Group, poster: Arc<Poster>) -> anyhow::Result<()> {
             });
         }
     }
-}
-
-fn leads(group: &Group) -> bool {
-    let status = group.status();
-    status.role == Role::Leader && can_change(&status)
 }
 
 /// Delivers one webhook receiver's events until its queue is empty or this node loses Raft

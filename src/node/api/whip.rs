@@ -140,18 +140,15 @@ async fn authenticate(shared: &Shared, credential: &str) -> Result<Caller, HttpE
         caller.claims.check_revocation(&shared.group.state())?;
         return Ok(caller);
     }
-    if with_key(&shared.group.state(), credential).is_none() {
+    let find = || with_key(&shared.group.state(), &shared.sessions.config, credential).cloned();
+    if find().is_err() {
         shared.unknown_keys.take()?;
     }
     if is_stream_key(credential) {
         // Without a quorum, this node's own state decides.
         shared.read_or_local().await;
     }
-    let ingress = with_key(&shared.group.state(), credential).cloned();
-    Caller::of_ingress(
-        ingress.ok_or_else(|| HttpError::new(401, "unknown stream key"))?,
-        now,
-    )
+    Caller::of_ingress(find()?, now)
 }
 
 async fn create(

@@ -836,7 +836,7 @@ impl Rooms {
         match inbound.body {
             // Ignore takeover checkpoints and their acknowledgements, because the caller handles
             // them.
-            Body::Checkpoint(_) | Body::CheckpointAck(_) => {}
+            Body::Checkpoint(_) | Body::CheckpointAck(_) | Body::Publication(_) => {}
             Body::Data(data) => self.defer(now, from, Deferred::Data(data)),
             Body::ReplayRequest(request) => self.defer(now, from, Deferred::ReplayRequest(request)),
             Body::ReplayEnd(end) => self.defer(now, from, Deferred::ReplayEnd(inbound.boot, end)),

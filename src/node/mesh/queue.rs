@@ -43,6 +43,7 @@ impl Queued {
         match &self.body {
             _ if !self.reliable => BYTES_LOSSY_MAX,
             Body::Data(data) if !data.only.is_empty() => BYTES_REPLAY_MAX,
+            Body::Publication(_) => BYTES_REPLAY_MAX,
             _ => BYTES_MAX,
         }
     }
@@ -50,6 +51,7 @@ impl Queued {
     fn len(&self) -> usize {
         let body = match &self.body {
             Body::Data(data) => data.encoded_len(),
+            Body::Publication(publication) => publication.encoded_len(),
             Body::Speakers(speakers) => speakers.encoded_len(),
             Body::Checkpoint(checkpoint) => checkpoint.encoded_len(),
             Body::ReplayRequest(request) => request.encoded_len(),

@@ -16,6 +16,7 @@ use super::{Admission, ClientRuntime, Member, Region, Start, Tasks};
 use crate::api;
 use crate::api::admin::{self, AdminAccess, AdminContext, AdminTls};
 use crate::api::listeners::{Acceptor, turn_udp};
+use crate::bus::Runner;
 use crate::inbox::connection::ConnectionIds;
 use crate::shard::Shards;
 use crate::shard::paths::PathService;
@@ -25,6 +26,7 @@ use crate::shard::turn::{TurnServer, TurnSettings};
 pub(super) struct Api<'a> {
     pub(super) start: &'a Start,
     pub(super) region: &'a Region,
+    pub(super) runner: &'a Runner,
     pub(super) admission: &'a Admission,
     pub(super) paths: &'a PathService,
     pub(super) forwarding: &'a api::Forwarding,
@@ -48,6 +50,7 @@ impl Api<'_> {
             config: config.clone(),
             node: self.start.id,
             sessions: sessions.clone(),
+            runner: self.runner.clone(),
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
             forwarding: self.forwarding.clone(),

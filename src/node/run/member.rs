@@ -15,6 +15,7 @@ use flotilla_model::cluster::Voting;
 use flotilla_model::command::Command;
 use flotilla_net::tcp::{Port, admit_callers};
 use flotilla_raft::{Channels, Group, Groups, Mismatch};
+use flotilla_signal::seal::Cipher;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
@@ -29,6 +30,7 @@ use super::{BootstrapMode, Restart, Start, Tasks, channels, halted, start_group}
 use crate::api::Forwarding;
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
+use crate::bus::Bus;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::enroll::Enrollment;
@@ -38,6 +40,7 @@ use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
 use crate::mesh::proto::viewers_server::ViewersServer;
+use crate::mesh::proto::workers_server::WorkersServer;
 use crate::mesh::{INBOUND_MAX, Inbound, LocalHealth, LocalNode, Mesh, MeshService, ServiceConfig};
 use crate::regions::Remote;
 use crate::regions::service::RegionService;
@@ -60,6 +63,8 @@ pub(super) struct Member {
     pub(super) forwarding: Forwarding,
     pub(super) local_health: LocalHealth,
     pub(super) secrets: Secrets,
+    pub(super) cipher: Cipher,
+    pub(super) bus: Bus,
     pub(super) sealed_certificate: Vec<u8>,
     pub(super) certificate: Arc<Certificate>,
     /// The command that tells a new region about the existing regions. Set only if this node
@@ -183,7 +188,8 @@ impl Member {
             ViewerService(audience.clone()),
             forwarding.clone(),
         );
-        routes.set(cluster_routes(remote, services));
+        let bus = Bus::new(config, remote.clone(), metrics.clone())?;
+        routes.set(cluster_routes(remote, bus.clone(), services));
         start.set_activity("it joins the Raft group");
         tokio::select! {
             joined = member.join(&joined) => joined?,
@@ -212,6 +218,8 @@ impl Member {
             paths,
             forwarding,
             local_health,
+            cipher: super::workers::cipher(config, &secrets, &data)?,
+            bus,
             secrets,
             sealed_certificate,
             certificate,
@@ -254,6 +262,7 @@ fn mark_obsolete(data: &mut DataDir, group: &Group, mismatch: Mismatch) -> anyho
 
 fn cluster_routes(
     remote: Remote,
+    bus: Bus,
     (service, paths, viewers, forwarding): (MeshService, PathService, ViewerService, Forwarding),
 ) -> Router {
     let groups = Groups::from(remote.group.clone());
@@ -264,6 +273,7 @@ fn cluster_routes(
     let routes = routes.add_service(PathsServer::new(paths));
     let routes = routes.add_service(ViewersServer::new(viewers));
     let routes = routes.add_service(ForwardingServer::new(forwarding));
+    let routes = routes.add_service(WorkersServer::new(bus));
     routes.into_axum_router()
 }
 

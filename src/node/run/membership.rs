@@ -61,7 +61,10 @@ impl Membership<'_> {
         // Stored seeds show that this node has known a cluster, so it must not bootstrap another.
         let is_new = !self.group.is_initialized() && self.data.seeds().is_empty();
         let discovers = is_new && self.config.bootstrap_expect.is_some();
-        if discovers && let Some((enrolled, seeds)) = self.discover().await? {
+        if discovers
+            && !self.config.seeds.is_empty()
+            && let Some((enrolled, seeds)) = self.discover().await?
+        {
             return self.accept(enrolled, seeds);
         }
         if discovers || is_new && bootstrap == BootstrapMode::IfNew {

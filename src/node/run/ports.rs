@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::Router;
-use flotilla_config::{Config, Connectivity, NodeLimits, TurnConfig};
+use flotilla_config::{BusConfig, Config, Connectivity, NodeLimits, TurnConfig};
 use flotilla_media::path::FIXED;
 use flotilla_net::memory::Budget;
 use flotilla_net::tcp::limiter::{ConnectionLimiter, ConnectionLimits};
@@ -36,6 +36,8 @@ impl Ports {
         };
         check_distinct(config)?;
         let clients = ClientPorts::open(config)?;
+        // Until the node has started, the port must refuse workers, so that they try another node.
+        drop(open_bus(config)?);
         if let Some(warning) = config.shards_warning() {
             warn!("{warning}");
         }
@@ -94,7 +96,20 @@ impl Ports {
     }
 }
 
-/// Checks that the HTTP, metrics, cluster and admin ports differ.
+fn open_bus(config: &Config) -> anyhow::Result<Option<TcpListener>> {
+    let open = |address| {
+        api::listen(address, false)
+            .map_err(|error| cannot_open("TCP", "worker_bus.bind", address, &error))
+    };
+    config
+        .bus
+        .as_ref()
+        .and_then(BusConfig::bind)
+        .map(open)
+        .transpose()
+}
+
+/// Checks that the HTTP, metrics, cluster, admin and bus ports differ.
 pub(super) fn check_distinct(config: &Config) -> anyhow::Result<()> {
     let web = |port| api::addresses(&config.bind_addresses, port)[0];
     let all = [
@@ -102,6 +117,14 @@ pub(super) fn check_distinct(config: &Config) -> anyhow::Result<()> {
         ("prometheus.port", web(config.prometheus_port.unwrap_or(0))),
         ("cluster.bind", config.cluster_bind),
         ("admin.bind", config.admin_bind),
+        (
+            "worker_bus.bind",
+            config
+                .bus
+                .as_ref()
+                .and_then(BusConfig::bind)
+                .unwrap_or_else(|| web(0)),
+        ),
     ];
     for (at, (key, one)) in all
         .iter()
@@ -171,6 +194,8 @@ pub(super) struct Admission {
     pub(super) memory: Budget,
     limits: NodeLimits,
     quotas: PortQuotas,
+    /// Maximum number of connections to the embedded bus.
+    workers_max: usize,
     /// The connection limiter shared by all client ports.
     pub(super) limiter: ConnectionLimiter,
     metrics: Arc<PortMetrics>,
@@ -182,7 +207,13 @@ impl Admission {
         let limits = config.limit.clone();
         let Connectivity { proxies, turn, .. } = &config.connectivity;
         let turn_proxies = turn.as_ref().map_or(&[][..], TurnConfig::proxies);
-        let quotas = PortQuotas::of(raise_fd_limit(), limits.max_connections);
+        let descriptors = raise_fd_limit();
+        let workers_max = config
+            .bus
+            .as_ref()
+            .and_then(BusConfig::bind)
+            .map_or(0, |_| descriptors / 8);
+        let quotas = PortQuotas::of(descriptors - workers_max, limits.max_connections);
         info!(
             http = quotas.http,
             cluster = quotas.cluster,
@@ -199,6 +230,7 @@ impl Admission {
             }),
             limits,
             quotas,
+            workers_max,
             metrics: metrics.for_ports(),
         }
     }
@@ -215,6 +247,20 @@ impl Admission {
             self.limits.timeouts(),
             self.metrics.clone(),
         )
+    }
+
+    /// Opens the port of the embedded bus, if the node has one.
+    pub(super) fn for_workers(&self, config: &Config) -> anyhow::Result<Option<Port>> {
+        let port = |listener| {
+            Port::grpc(
+                listener,
+                "worker_bus",
+                self.workers_max,
+                self.limits.timeouts(),
+                self.metrics.clone(),
+            )
+        };
+        Ok(open_bus(config)?.map(|listener| port(listener).without_idle_timeout()))
     }
 
     pub(super) fn for_clients(&self, listener: TcpListener) -> Port {

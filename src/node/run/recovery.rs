@@ -198,7 +198,12 @@ pub async fn restore(
     let mut node = Offline::open(config).await?;
     let certificate = (node.secrets).open(secret::CERTIFICATE, &[], &source.sealed_certificate);
     let has_catalog = backup.open_catalog(&node.secrets);
-    let image = backup.image;
+    let mut image = backup.image;
+    // The node may start without the secret that has opened the backup.
+    let cipher = node.secrets.credentials(None);
+    for change in image.state.reseals(|sealed| cipher.reseal(sealed)) {
+        Arc::make_mut(&mut image.state).reseal(&change);
+    }
     // A damaged log is a reason to restore.
     if let Ok(Some(own)) = node.read().await? {
         let own = own.origin.cluster;

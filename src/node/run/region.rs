@@ -64,7 +64,7 @@ impl Region {
         let group = &member.group;
         let shards = media.shards;
         let sessions = Sessions::new(
-            (Arc::new(session_config(start)), write_rates(config)),
+            (Arc::new(session_config(start, member)), write_rates(config)),
             group.clone(),
             member.hub.clone(),
             shards.clone(),
@@ -449,7 +449,7 @@ fn write_rates(config: &Config) -> WriteRates {
     }
 }
 
-fn session_config(start: &Start) -> SessionConfig {
+fn session_config(start: &Start, member: &Member) -> SessionConfig {
     let config = &start.config;
     let room = &config.cluster.room;
     let limit = &config.cluster.limit;
@@ -503,7 +503,9 @@ fn session_config(start: &Start) -> SessionConfig {
             .clone()
             .unwrap_or(defaults.enabled_codecs),
         remote_unmute: room.enable_remote_unmute,
-        whip_base_url: config.services.whip_base_url.clone(),
+        ingress: config.services.ingress.clone(),
+        has_bus: config.bus.is_some(),
+        cipher: member.cipher.clone(),
         data_blobs: config.data_blobs,
         data_tracks: config.services.data_tracks,
         revoke_tokens_on_removal: config.services.revoke_tokens_on_removal,

@@ -23,6 +23,12 @@ pub struct ServiceMetrics {
     pub webhook_posts: Counters,
     /// Discarded messages from agent workers, by reason.
     pub worker_discards: Counters,
+    /// Messages and connections of the workers' bus that this node has dropped, by reason.
+    pub bus_discards: Counters,
+    /// Calls to LiveKit's workers, by service and outcome.
+    pub bus_calls: Counters,
+    /// 1 while this node is connected to Redis. Absent without `redis`.
+    pub bus_up: Gauges,
     outbox: Gauges,
     agents: Gauges,
 }
@@ -39,6 +45,21 @@ impl ServiceMetrics {
                 "flotilla_worker_discards_total",
                 "Discarded messages from agent workers",
                 &["reason"],
+            )?,
+            bus_discards: make.counters(
+                "flotilla_bus_discards_total",
+                "Dropped messages and connections of the workers' bus",
+                &["reason"],
+            )?,
+            bus_calls: make.counters(
+                "flotilla_bus_calls_total",
+                "Calls to egress, ingress and SIP workers",
+                &["service", "outcome"],
+            )?,
+            bus_up: make.gauges(
+                "flotilla_bus_up",
+                "Whether this node is connected to the workers' bus",
+                &["bus"],
             )?,
             outbox: make.gauges(
                 "flotilla_webhook_outbox",

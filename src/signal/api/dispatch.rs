@@ -1,12 +1,11 @@
 //! LiveKit's `AgentDispatchService`, which creates, lists and deletes the agent dispatches of a
 //! room.
 
-use flotilla_model::State;
 use flotilla_model::agent::{AgentCommand, Job, JobPhase, JobView};
-use flotilla_model::encoding::digest;
 use flotilla_model::id::{DispatchId, RoomName};
 use livekit_protocol as proto;
 
+use super::step::{Context, Step};
 use super::{ApiError, ApiRequest, Call, Code, Scope, Service, check_size};
 use crate::convert::{job_in_room, nanos};
 use crate::id_source::IdSource;
@@ -43,12 +42,7 @@ fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError
     check_deployment(&body.deployment)?;
     request.check_metadata(&body.metadata)?;
     request.check_attributes(&body.attributes)?;
-    // Derive the dispatch id from the request id, so that a retried request does not create a
-    // second dispatch.
-    let id = DispatchId(format!(
-        "AD_{:016x}",
-        digest(&request.request_id.unwrap_or_else(|| ids.request()))
-    ));
+    let id = DispatchId(format!("AD_{:016x}", request.id_bits(ids)));
     let create = request.default_room(body.room, ids)?;
     let command = AgentCommand::CreateDispatch {
         room: room.clone(),
@@ -63,7 +57,7 @@ fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError
             attributes: body.attributes,
         }),
     };
-    Ok(Selection { room, id }.propose(command))
+    Selection { room, id }.propose(request, command)
 }
 
 /// Applies LiveKit's rules for deployment names.
@@ -80,7 +74,7 @@ fn delete(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> 
     let room = request.require_admin(&body.room)?;
     let id = DispatchId(body.dispatch_id);
     let command = AgentCommand::DeleteDispatch(room.clone(), id.clone());
-    Ok(Selection { room, id }.propose(command))
+    Selection { room, id }.propose(request, command)
 }
 
 /// Handles `ListDispatch`, which returns an empty list for an unknown id.
@@ -90,37 +84,30 @@ fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
         room: request.require_admin(&body.room)?,
         id: body.dispatch_id.into(),
     };
-    Ok(Call::from_state(
-        Scope::Room(selection.room.clone()),
-        None,
-        move |request, states| {
-            Ok(proto::ListAgentDispatchResponse {
-                agent_dispatches: selection.find(request, states.after),
-            })
-        },
-    ))
+    request.query(Scope::Room(selection.room.clone()), move |context| {
+        Ok(proto::ListAgentDispatchResponse {
+            agent_dispatches: selection.find(context),
+        })
+    })
 }
 
 impl Selection {
     /// Proposes `command`, and responds with the dispatch. A deleted one is shown as it was before.
-    fn propose(self, command: AgentCommand) -> Call {
-        Call::from_state(
-            Scope::Room(self.room.clone()),
-            Some(command.into()),
-            move |request, states| {
-                let find = |state| self.find(request, state).pop();
-                let found = find(states.after).or_else(|| find(states.before));
-                Ok(proto::AgentDispatch {
+    fn propose(self, request: &ApiRequest<'_>, command: AgentCommand) -> Result<Call, ApiError> {
+        request.change(Scope::Room(self.room.clone()), move |context| {
+            let before = self.find(context).pop();
+            Step::propose(command, move |context| {
+                Ok(Step::Done(proto::AgentDispatch {
                     id: self.id.to_string(),
                     room: self.room.to_string(),
-                    ..found.unwrap_or_default()
-                })
-            },
-        )
+                    ..self.find(context).pop().or(before).unwrap_or_default()
+                }))
+            })
+        })
     }
 
-    fn find(&self, request: &ApiRequest<'_>, state: &State) -> Vec<proto::AgentDispatch> {
-        let Some(room) = state.rooms.get(&self.room) else {
+    fn find(&self, context: Context<'_>) -> Vec<proto::AgentDispatch> {
+        let Some(room) = context.state.rooms.get(&self.room) else {
             return Vec::new();
         };
         let wanted = room
@@ -142,7 +129,7 @@ impl Selection {
                             dispatch,
                             job,
                         },
-                        request.config,
+                        context.config,
                     )
                 });
             let body = &dispatch.request;

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use flotilla_model::command::Rejection;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::session::CommitError;
 use crate::token::TokenError;
 
 /// The error codes of Twirp version 7 that this server returns.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Code {
     /// No such method.
@@ -41,6 +41,14 @@ pub enum Code {
     Unavailable,
     /// An unexpected server error, or a failed RPC to a participant.
     Internal,
+    /// From a worker: the other party has declined.
+    PermissionDenied,
+    /// From a worker: a value is outside its range.
+    OutOfRange,
+    /// From a worker: data is lost.
+    DataLoss,
+    /// From a worker: an error without a known code.
+    Unknown,
 }
 
 impl Code {
@@ -49,7 +57,8 @@ impl Code {
     pub fn status(self) -> u16 {
         match self {
             Self::BadRoute | Self::NotFound => 404,
-            Self::Malformed | Self::InvalidArgument => 400,
+            Self::Malformed | Self::InvalidArgument | Self::OutOfRange => 400,
+            Self::PermissionDenied => 403,
             Self::Unauthenticated => 401,
             Self::AlreadyExists | Self::Aborted => 409,
             Self::ResourceExhausted => 429,
@@ -57,7 +66,29 @@ impl Code {
             Self::DeadlineExceeded | Self::Canceled => 408,
             Self::Unimplemented => 501,
             Self::Unavailable => 503,
-            Self::Internal => 500,
+            Self::Internal | Self::DataLoss | Self::Unknown => 500,
+        }
+    }
+
+    /// Returns the number of the equivalent gRPC status.
+    pub(super) fn grpc(self) -> i32 {
+        match self {
+            Self::Canceled => 1,
+            Self::Unknown => 2,
+            Self::InvalidArgument | Self::Malformed => 3,
+            Self::DeadlineExceeded => 4,
+            Self::NotFound => 5,
+            Self::AlreadyExists => 6,
+            Self::PermissionDenied => 7,
+            Self::ResourceExhausted => 8,
+            Self::FailedPrecondition => 9,
+            Self::Aborted => 10,
+            Self::OutOfRange => 11,
+            Self::Unimplemented | Self::BadRoute => 12,
+            Self::Internal => 13,
+            Self::Unavailable => 14,
+            Self::DataLoss => 15,
+            Self::Unauthenticated => 16,
         }
     }
 }

@@ -212,10 +212,13 @@ fn create_room(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, Api
     template.setup.is_repeated = !template.setup.agents.is_empty();
     let command = Command::PutRoom {
         create: template.room(name, request.config, ids),
-        options: template.options,
+        options: template.options.clone(),
         setup: None,
     };
-    Ok(request.propose(command.with_setup(template.setup), request.room_response()))
+    Ok(request.propose(
+        command.with_setup(template.into_setup(request.config)),
+        request.room_response(),
+    ))
 }
 
 fn move_participant(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {

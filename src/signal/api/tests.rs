@@ -11,6 +11,8 @@ use livekit_protocol as proto;
 use proptest::prelude::*;
 use prost::Message as _;
 
+mod workers;
+
 fn admin() -> Claims {
     let mut claims = claims("admin");
     let video = claims.video.get_or_insert_default();
@@ -18,6 +20,11 @@ fn admin() -> Claims {
     video.room_create = true;
     video.room_list = true;
     video.ingress_admin = true;
+    video.room_record = true;
+    claims.sip = Some(crate::token::SipGrant {
+        admin: true,
+        call: true,
+    });
     claims
 }
 
@@ -57,40 +64,99 @@ fn call(method: &str, body: &serde_json::Value) -> Result<Call, ApiError> {
     call_with(&config(), &admin(), method, body)
 }
 
+fn apply(
+    world: &mut World,
+    command: Command,
+) -> Result<flotilla_model::command::Reply, CommitError> {
+    let entry = LoggedCommand {
+        at: world.wall(),
+        request: RequestId(1 << 64 | world.state.revision.0 as u128),
+        command,
+        origin: None,
+    };
+    world
+        .state
+        .apply(&entry)
+        .result
+        .map_err(CommitError::Rejected)
+}
+
+/// Executes steps, with `worker` in place of the bus.
+fn drive<T: 'static>(
+    world: &mut World,
+    first: impl FnOnce(Context<'_>) -> Steps<T>,
+    mut worker: impl FnMut(worker::WorkerCall) -> worker::CallResult,
+) -> Result<T, ApiError> {
+    let config = &config();
+    let mut now = world.wall();
+    let mut step = first(Context {
+        state: &world.state,
+        config,
+        now,
+    })?;
+    loop {
+        step = match step {
+            Step::Done(result) => return Ok(result),
+            Step::Propose(command, next) => {
+                let result = apply(world, *command).map(drop);
+                next.resume(
+                    Context {
+                        state: &world.state,
+                        config,
+                        now,
+                    },
+                    result,
+                )?
+            }
+            Step::Call(call, next) => next.resume(
+                Context {
+                    state: &world.state,
+                    config,
+                    now,
+                },
+                worker(call),
+            )?,
+            Step::Wait(time, next) => {
+                now = now.after(time.as_millis() as u64);
+                next.resume(
+                    Context {
+                        state: &world.state,
+                        config,
+                        now,
+                    },
+                    (),
+                )?
+            }
+        };
+    }
+}
+
 /// Executes a request against the test state, as a node does, and returns the JSON response.
 fn run(
     world: &mut World,
     method: &str,
     body: serde_json::Value,
 ) -> Result<serde_json::Value, ApiError> {
-    let apply = |world: &mut World, command| {
-        let entry = LoggedCommand {
-            at: world.wall(),
-            request: RequestId(1 << 64 | world.state.revision.0 as u128),
-            command,
-            origin: None,
-        };
-        let applied = world.state.apply(&entry);
-        applied.result.map_err(CommitError::Rejected)
-    };
-    let bytes = match call(method, &body)? {
+    let request_id = Some(RequestId(world.state.revision.0.into()));
+    let call = parse(
+        method,
+        &ApiRequest {
+            request_id,
+            ..request(&config(), &admin(), body.to_string().as_bytes())
+        },
+    )?;
+    let bytes = match call {
         Call::Propose { command, answer } => {
             let result = apply(world, command);
             answer.finish(result.as_ref())?
         }
         Call::Read(query) => query.run(&world.state)?,
         Call::Send(send) => send.finish(),
-        Call::FromState(command, responder) => {
-            let before = world.state.clone();
-            if let Some(command) = command {
-                apply(world, command).map_err(|error| ApiError::from(&error))?;
-            }
-            let states = States {
-                before: &before,
-                after: &world.state,
-            };
-            responder.finish(&request(&config(), &admin(), &[]), states)?
-        }
+        Call::Steps { first, .. } => drive(
+            world,
+            |context| first.resume(context, ()),
+            |_| Err(worker::CallError::NoBus),
+        )?,
         other => panic!("{other:?} needs a node"),
     };
     Ok(serde_json::from_slice(&bytes).expect("JSON"))
@@ -306,7 +372,7 @@ fn invalid_requests_return_the_matching_twirp_code() {
     for (method, body, code) in [
         ("Nothing", json!({}), Code::BadRoute),
         ("Ingress/CreateRoom", json!({}), Code::BadRoute),
-        ("SIP/ListSIPTrunk", json!({}), Code::Unavailable),
+        ("SIP/DeleteSIPTrunk", json!({}), Code::InvalidArgument),
         ("MoveParticipant", json!({}), Code::Unauthenticated),
         ("CreateRoom", json!([]), Code::Malformed),
         ("CreateRoom", json!({}), Code::InvalidArgument),

@@ -6,14 +6,17 @@ use aws_lc_rs::digest::{self, SHA256};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_model::encoding;
 use flotilla_model::id::UnixMillis;
+use flotilla_model::operation::OperationKind;
 use flotilla_model::room::RoomSummary;
 use flotilla_model::webhook::{Notice, QueuedEvent};
 use livekit_protocol as proto;
+use prost::Message;
 
 use super::ingress;
 use crate::config::SessionConfig;
 use crate::convert;
 use crate::id_source::format_sid;
+use crate::json;
 use crate::token::{self, Claims, TokenError};
 
 /// LiveKit's webhook content type. It stops web frameworks from parsing a body before its hash is
@@ -34,6 +37,17 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
     };
     match notice {
         Notice::RoomStarted => {}
+        Notice::Operation(operation) => {
+            event.room = None;
+            match operation.kind {
+                OperationKind::Ingress => {
+                    event.ingress_info = Message::decode(&operation.info[..]).ok()
+                }
+                _ => event.egress_info = Message::decode(&operation.info[..]).ok(),
+            }
+            // A newer worker may use enum values for which the generated serde code fails.
+            return json::write_compact(&event);
+        }
         Notice::RoomDeleted => event.set_room_end_reason(proto::RoomEndReason::RoomEndApiDelete),
         Notice::RoomExpired => event.set_room_end_reason(proto::RoomEndReason::RoomEndIdleTimeout),
         Notice::Joined(one) => {
@@ -73,6 +87,7 @@ pub fn name_and_id(queued: &QueuedEvent) -> Option<(String, String)> {
 fn event_id(room: &RoomSummary, notice: &Notice) -> String {
     let subject = match notice {
         Notice::RoomStarted | Notice::RoomDeleted | Notice::RoomExpired => 0,
+        Notice::Operation(operation) => encoding::digest(&operation.info),
         Notice::Joined(one)
         | Notice::Left(one, _)
         | Notice::Aborted(one, _)

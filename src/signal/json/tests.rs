@@ -373,7 +373,7 @@ fn json_decoder_accepts_snake_case_camel_case_and_alternative_value_encodings() 
             0,
         ),
         (
-            json!({"name": "r", "novelty": {"a": [null]}, "egress": {"novelty": {}}}),
+            json!({"name": "r", "novelty": {"a": [null]}, "replay_enabled": {"novelty": {}}}),
             0,
         ),
     ] {

@@ -83,7 +83,7 @@ impl Pending {
             ..join
         };
         core.propose(
-            command(Box::new(join)).with_setup(template.setup),
+            command(Box::new(join)).with_setup(template.into_setup(&core.config)),
             Purpose::Join,
         );
         Self {

@@ -119,7 +119,8 @@ pub struct ObservabilityGrant {
 }
 
 /// The `roomConfig` claim. It preserves the original JSON for refreshed tokens.
-#[derive(Clone, PartialEq, Debug)]
+/// `Debug` omits the content, which can have the credentials of an object store.
+#[derive(Clone, PartialEq)]
 pub struct RoomConfigClaim {
     raw: serde_json::Value,
     parsed: RoomConfiguration,
@@ -132,6 +133,12 @@ impl RoomConfigClaim {
     #[must_use]
     pub fn parsed(&self) -> &RoomConfiguration {
         &self.parsed
+    }
+}
+
+impl std::fmt::Debug for RoomConfigClaim {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("RoomConfigClaim")
     }
 }
 
@@ -233,6 +240,20 @@ pub struct FilterParams {
     include_events: BTreeSet<String>,
     #[serde(alias = "excludeEvents")]
     exclude_events: BTreeSet<String>,
+}
+
+impl From<livekit_protocol::WebhookConfig> for WebhookConfig {
+    fn from(config: livekit_protocol::WebhookConfig) -> Self {
+        let filter = config.filter_params.unwrap_or_default();
+        Self {
+            url: config.url,
+            signing_key: config.signing_key,
+            filter_params: FilterParams {
+                include_events: filter.include_events.into_iter().collect(),
+                exclude_events: filter.exclude_events.into_iter().collect(),
+            },
+        }
+    }
 }
 
 impl TryFrom<WebhookConfig> for Webhook {

@@ -4,6 +4,7 @@ use flotilla_model::agent::{AgentCommand, Load};
 use flotilla_model::fixture::services::*;
 use flotilla_model::holders::{BackupState, RoomHash};
 use flotilla_model::limit::HOLD_MS;
+use flotilla_model::operation::{AutoEgress, Operation, OperationKind, Stage, egress_id};
 
 use super::*;
 use crate::backup_region::{problem, unknown_names};
@@ -465,4 +466,85 @@ fn only_configured_regions_become_the_backup() {
     let configured = ["atlantis".into(), "r1".into()];
     let warnings: Vec<_> = unknown_names(&leaders.sites[0].state.regions, &configured).collect();
     assert!(matches!(&warnings[..], [only] if only.contains("`atlantis`")));
+}
+
+fn egress(stage: Stage) -> Operation {
+    let region = Region::from("r0");
+    Operation {
+        stage,
+        ..Operation::new(
+            egress_id(&region, 1),
+            OperationKind::Egress,
+            region,
+            "r".into(),
+        )
+    }
+}
+
+fn stages(sites: &[Site]) -> Vec<Option<Stage>> {
+    sites
+        .iter()
+        .map(|site| Some(site.state.operations().values().next()?.stage.clone()))
+        .collect()
+}
+
+#[test]
+fn egress_is_only_in_its_region_and_the_current_backup_region() {
+    let mut sites = ring();
+    sites[0].done(egress(Stage::Active));
+    assert_eq!([1, 2].map(|to| replicate(&mut sites, 0, to)), [1, 0]);
+    assert_eq!(
+        sites[4].state.regions.of_egress(&egress(Stage::Active).id),
+        Some(&"r0".into())
+    );
+    sites[0].done(backup(3));
+    converge(&mut sites);
+    assert_eq!(
+        stages(&sites),
+        [Some(Stage::Active), None, None, Some(Stage::Active), None]
+    );
+    assert_eq!(queued(&sites[3].state, "all"), "");
+}
+
+#[test]
+fn result_that_reached_the_backup_region_replaces_a_later_failure() {
+    let mut sites = ring();
+    sites[1].done(egress(Stage::Ended));
+    sites[0].clock.0 += 1000;
+    sites[0].done(egress(Stage::Abandoned));
+    converge(&mut sites);
+    assert_eq!(
+        stages(&sites)[..2],
+        [Some(Stage::Ended), Some(Stage::Ended)]
+    );
+}
+
+#[test]
+fn only_the_region_of_the_publisher_records_its_track() {
+    let mut sites = ring();
+    let egress = AutoEgress {
+        reseals: 0,
+        sealed: Default::default(),
+        records_room: false,
+        records_participants: false,
+        records_tracks: true,
+    };
+    sites[0].done(
+        join("show", "a", 1).with_setup(flotilla_model::room::RoomSetup {
+            egress: Some(egress.into()),
+            ..Default::default()
+        }),
+    );
+    converge(&mut sites);
+    join_in_r2(&mut sites, "show");
+    sites[2].done(flotilla_model::fixture::publish(
+        "show",
+        "b",
+        flotilla_model::fixture::track("TR_1"),
+    ));
+    converge(&mut sites);
+    assert_eq!(
+        Vec::from_iter(sites.iter().map(|site| site.state.operations().len())),
+        [0, 0, 1, 1, 0]
+    );
 }

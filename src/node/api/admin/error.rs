@@ -39,6 +39,7 @@ fn of_rejection(rejection: &Rejection) -> Code {
         Rejection::StaleSession | Rejection::StaleEpoch | Rejection::RegionRefused(_) => {
             Code::FailedPrecondition
         }
+        Rejection::ConcurrentChange => Code::Aborted,
         Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
         Rejection::RoomFull | Rejection::LimitExceeded(_) | Rejection::AudienceOnly => {
             Code::ResourceExhausted

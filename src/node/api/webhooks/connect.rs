@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tower_service::Service;
 
 use super::proxy::Proxies;
-use super::tls;
+use crate::tls;
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for DNS, TCP, the proxy's tunnel and TLS together.
@@ -41,7 +41,7 @@ impl Connector {
         Self {
             policy,
             proxies,
-            tls: Arc::new(tls::client_config()),
+            tls: Arc::new(tls::client_builder(tls::Trust::System).with_no_client_auth()),
         }
     }
 

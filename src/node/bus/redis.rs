@@ -1,0 +1,275 @@
+//! The node's two connections to Redis: one publishes, and one has the node's fixed subscriptions.
+//!
+//! A node sets no key, so any member of a Redis Cluster will do. It opens the streams itself, because the
+//! `redis` crate cannot verify a certificate against `redis.tls.server_name`. No message is ever sent twice.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use flotilla_config::{RedisConfig, RedisLogin, RedisTls, RedisTopology};
+use flotilla_signal::api::worker::CallError;
+use futures_util::StreamExt as _;
+use redis::aio::{MultiplexedConnection, PubSub};
+use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, cmd};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+use tracing::{info, warn};
+
+use super::{Bus, lock};
+use crate::tls::{Trust, client_builder};
+
+/// Timeout for connecting, and for a ping.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for a command on the path of an API call.
+const COMMAND_TIMEOUT: Duration = Duration::from_millis(800);
+/// Interval at which both connections are pinged, and a sentinel is asked for the master.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// The client for a `redis` section.
+pub struct Redis {
+    config: RedisConfig,
+    tls: Option<TlsConnector>,
+    /// Set by the task that connects, and cloned by each that publishes.
+    publisher: Mutex<Option<MultiplexedConnection>>,
+}
+
+impl Bus {
+    /// Keeps the node connected to Redis, if it has any, until the task is dropped.
+    pub async fn follow_redis(self) {
+        let Some(redis) = &self.0.redis else {
+            return std::future::pending().await;
+        };
+        let is_up = self.0.metrics.services.bus_up.with_label_values(&["redis"]);
+        let mut logged = std::collections::BTreeSet::new();
+        for address in redis.config.addresses.iter().cycle() {
+            let Err(error) = redis.serve(&self, address, || is_up.set(1)).await;
+            is_up.set(0);
+            if lock(&redis.publisher).take().is_some() {
+                logged.clear();
+            }
+            let error = format!("{error:#}");
+            if logged.insert(error.clone()) {
+                warn!(
+                    address,
+                    error,
+                    "cannot use Redis, so egress, ingress and SIP workers are out of reach; retrying"
+                );
+            }
+            sleep(RECONNECT_DELAY).await;
+        }
+    }
+}
+
+impl Redis {
+    /// Reads the files of `redis.tls`.
+    ///
+    /// # Errors
+    /// One of them cannot be used.
+    pub fn new(config: &RedisConfig) -> anyhow::Result<Self> {
+        Ok(Self {
+            config: config.clone(),
+            tls: config.tls.as_ref().map(connector).transpose()?,
+            publisher: Mutex::default(),
+        })
+    }
+
+    pub(super) async fn publish(&self, channel: &str, payload: &[u8]) -> Result<(), CallError> {
+        self.query(cmd("PUBLISH").arg(channel).arg(payload)).await
+    }
+
+    pub(super) async fn has_subscriber(&self, channel: &str) -> Result<bool, CallError> {
+        let (_, count): (String, u64) =
+            self.query(cmd("PUBSUB").arg("NUMSUB").arg(channel)).await?;
+        // A member of a cluster counts only its own clients.
+        Ok(count > 0 || matches!(self.config.topology, RedisTopology::Cluster))
+    }
+
+    async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, CallError> {
+        let mut connection = lock(&self.publisher).clone().ok_or(CallError::BusDown)?;
+        within(COMMAND_TIMEOUT, command.query_async(&mut connection))
+            .await
+            .map_err(|error| {
+                warn!(%error, "a command to Redis has failed");
+                CallError::BusDown
+            })
+    }
+
+    /// Connects through `address`, and passes messages to `bus` until the connection fails.
+    async fn serve(
+        &self,
+        bus: &Bus,
+        address: &str,
+        set_up: impl Fn(),
+    ) -> anyhow::Result<Infallible> {
+        let server = within(TIMEOUT, self.locate(address)).await?;
+        let mut publisher = within(TIMEOUT, self.connect(&server, &self.config.login)).await?;
+        let subscribe = async {
+            let mut subscriber =
+                PubSub::new(&settings(&self.config.login), self.open(&server).await?).await?;
+            subscriber.ping::<()>().await?;
+            for channel in bus.0.channels.keys() {
+                subscriber.subscribe(channel).await?;
+            }
+            anyhow::Ok(subscriber.split())
+        };
+        // Each channel takes a round trip.
+        let (mut subscriber, mut messages) = within(4 * TIMEOUT, subscribe).await?;
+        *lock(&self.publisher) = Some(publisher.clone());
+        set_up();
+        info!(server, "connected to Redis, the bus for LiveKit's workers");
+        if self
+            .query::<Vec<String>>(cmd("PUBSUB").arg("CHANNELS").arg("Keepalive|*"))
+            .await
+            .is_ok_and(|channels| !channels.is_empty())
+        {
+            warn!(
+                "a LiveKit server uses this Redis too, and each will get some of the other's SIP calls and egress results; give Flotilla its own bus"
+            );
+        }
+        let check = async {
+            loop {
+                sleep(CHECK_INTERVAL).await;
+                within(TIMEOUT, subscriber.ping::<()>()).await?;
+                within(TIMEOUT, cmd("PING").exec_async(&mut publisher)).await?;
+                ensure!(
+                    self.current_master()
+                        .await
+                        .is_none_or(|master| master == server),
+                    "the sentinels have chosen another master"
+                );
+            }
+        };
+        let receive = async {
+            while let Some(message) = messages.next().await {
+                bus.receive(message.get_channel_name(), message.get_payload_bytes());
+            }
+            bail!("Redis has closed the connection")
+        };
+        tokio::select! { failure = check => failure, failure = receive => failure }
+    }
+
+    /// Returns the master by the first sentinel that answers, if there are sentinels.
+    async fn current_master(&self) -> Option<String> {
+        let RedisTopology::Sentinel(..) = self.config.topology else {
+            return None;
+        };
+        for sentinel in &self.config.addresses {
+            if let Ok(master) = within(TIMEOUT, self.locate(sentinel)).await {
+                return Some(master);
+            }
+        }
+        None
+    }
+
+    /// Returns the server that a configured address leads to.
+    async fn locate(&self, address: &str) -> anyhow::Result<String> {
+        let RedisTopology::Sentinel(login, name) = &self.config.topology else {
+            return Ok(address.to_owned());
+        };
+        let mut sentinel = self.connect(address, login).await?;
+        let master: Option<(String, u16)> = cmd("SENTINEL")
+            .arg("get-master-addr-by-name")
+            .arg(name)
+            .query_async(&mut sentinel)
+            .await?;
+        let (host, port) =
+            master.context("the sentinel does not know redis.sentinel_master_name")?;
+        Ok(format!("{host}:{port}"))
+    }
+
+    async fn connect(
+        &self,
+        address: &str,
+        login: &RedisLogin,
+    ) -> anyhow::Result<MultiplexedConnection> {
+        let config = AsyncConnectionConfig::new().set_response_timeout(Some(TIMEOUT));
+        let (connection, driver) = MultiplexedConnection::new_with_config(
+            &settings(login),
+            self.open(address).await?,
+            config,
+        )
+        .await?;
+        // The driver ends with the last clone of the connection.
+        tokio::spawn(driver);
+        Ok(connection)
+    }
+
+    async fn open(&self, address: &str) -> anyhow::Result<Box<dyn Stream>> {
+        let (host, port) = RedisConfig::split(address).context("the address is not host:port")?;
+        let stream = TcpStream::connect((host, port)).await?;
+        stream.set_nodelay(true)?;
+        let Some((connector, tls)) = self.tls.as_ref().zip(self.config.tls.as_ref()) else {
+            return Ok(Box::new(stream));
+        };
+        let name = if tls.server_name.is_empty() {
+            host
+        } else {
+            &tls.server_name
+        };
+        Ok(Box::new(
+            connector
+                .connect(ServerName::try_from(name)?.to_owned(), stream)
+                .await?,
+        ))
+    }
+}
+
+async fn within<T, E: Into<anyhow::Error>>(
+    limit: Duration,
+    step: impl Future<Output = Result<T, E>>,
+) -> anyhow::Result<T> {
+    timeout(limit, step)
+        .await
+        .ok()
+        .context("Redis does not answer")?
+        .map_err(Into::into)
+}
+
+fn settings(login: &RedisLogin) -> RedisConnectionInfo {
+    let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+    match (login.username.as_str(), login.password.0.as_str()) {
+        (_, "") => settings,
+        ("", password) => settings.set_password(password),
+        (username, password) => settings.set_username(username).set_password(password),
+    }
+}
+
+fn connector(tls: &RedisTls) -> anyhow::Result<TlsConnector> {
+    let certificates = |key: &str, path: &str| {
+        let all =
+            CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        all.ok().filter(|all| !all.is_empty()).with_context(|| {
+            format!("redis.tls.{key}: cannot read a PEM certificate from {path:?}")
+        })
+    };
+    let builder = client_builder(match tls.ca_cert_file.as_str() {
+        _ if tls.insecure => Trust::Any,
+        "" => Trust::System,
+        path => Trust::Roots(certificates("ca_cert_file", path)?),
+    });
+    let config = if tls.client_cert_file.is_empty() {
+        builder.with_no_client_auth()
+    } else {
+        let problem =
+            "redis.tls.client_key_file must be a PEM file with the key of client_cert_file";
+        let key = PrivateKeyDer::from_pem_file(&tls.client_key_file).context(problem)?;
+        builder
+            .with_client_auth_cert(
+                certificates("client_cert_file", &tls.client_cert_file)?,
+                key,
+            )
+            .context(problem)?
+    };
+    Ok(Arc::new(config).into())
+}
