@@ -41,7 +41,7 @@ test: need-rust+node+python test-build unit sdk-smoke ## run the Rust tests, a f
 
 test-system: need-root+rust+node+python+go setup build unit-system test-light failover-smoke chaos-smoke abuse-smoke ## run browsers, chaos and LiveKit's suite; needs root, installs packages
 
-test-long: need-root+rust+node+python setup build properties interop-long regions-smoke ## run the slow system tests that CI leaves out; needs root
+test-long: need-root+rust+node+python+go setup build properties interop-long regions-smoke ## run the slow system tests that CI leaves out; needs root
 	$(MAKE) failover-smoke FAILOVER_ARGS=--spread
 
 lint: need-rust page ## run rustfmt, clippy, rustdoc and tsc
@@ -122,7 +122,7 @@ interop: need-root+go setup build ## test LiveKit's SDKs and browsers against re
 	mkdir -p artifacts
 	$(PYTEST) -v --durations=10 -m 'not long' tests/interop/python
 
-interop-long: need-root setup build ## run the slow SDK tests
+interop-long: need-root+go setup build ## run the slow SDK tests
 	tests/setup.sh long
 	mkdir -p artifacts
 	$(PYTEST) -v -m long tests/interop/python

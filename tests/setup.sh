@@ -85,7 +85,8 @@ for part in "${@:?name python, sdks, system, long or bench}"; do
     ;;
   system)
     install_packages chromium:chromium firefox-esr:firefox-esr openssl:openssl certutil:libnss3-tools \
-      ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps curl:curl
+      ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps curl:curl \
+      redis-server:redis-server
     ;;
   long) install_packages nginx:nginx haproxy:haproxy caddy:caddy ;;
   bench) install_packages etcd:etcd-server ethtool:ethtool haproxy:haproxy redis-server:redis-server ;;

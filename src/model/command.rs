@@ -568,7 +568,7 @@ pub enum Command {
         #[cbor(n(2), tag(15))]
         joined_until: UnixMillis,
     },
-    /// Records the progress of an egress, an ingress stream or a SIP request.
+    /// Records the progress of an egress, an ingress stream or a request for a worker.
     #[cbor(n(36), tag(17))]
     Operation(#[cbor(n(0), tag(17))] OperationCommand),
     /// Moves one record's credentials to the current cluster secret.

@@ -23,8 +23,8 @@ pub const CATALOG_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 pub const OPERATIONS_MAX: usize = 500_000;
 /// How long the record of an egress or an ingress stream outlasts its end. LiveKit keeps an egress as long.
 pub const OPERATION_MS: u64 = 24 * 60 * 60 * 1000;
-/// How long a repeated SIP request is recognised.
-pub const SIP_REQUEST_MS: u64 = 10 * 60 * 1000;
+/// How long a repeated request for a worker is recognised.
+pub const WORKER_REQUEST_MS: u64 = 10 * 60 * 1000;
 /// Maximum number of participants in one room.
 pub const PARTICIPANTS_MAX: usize = 100_000;
 /// Maximum number of featured participants per room and region.

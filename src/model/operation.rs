@@ -1,4 +1,4 @@
-//! Operations: what LiveKit's workers do for the cluster. Each is an egress, an ingress stream or a SIP request.
+//! Operations: what LiveKit's workers do for the cluster. Each is an egress, an ingress stream or an API request.
 //!
 //! Nodes turn the workers' reports into [`OperationCommand`]s. An operation belongs to one region, which orders
 //! the reports and queues the webhooks. See `docs/adr/2026-12-31-workers.md`.
@@ -10,7 +10,7 @@ use minicbor::{Decode, Encode};
 
 use crate::encoding::{adapter, digest};
 use crate::id::{EntryId, Identity, Region, RoomName, RoomSid, TrackSid, UnixMillis};
-use crate::limit::{OPERATION_MS, SIP_REQUEST_MS};
+use crate::limit::{OPERATION_MS, WORKER_REQUEST_MS};
 use crate::region::Regions;
 use crate::sealed::Sealed;
 use crate::webhook::Webhook;
@@ -24,9 +24,9 @@ pub enum OperationKind {
     /// The latest stream of an ingress, as a `livekit.IngressInfo`.
     #[cbor(n(1), tag(17))]
     Ingress,
-    /// An outbound call or a transfer that must not be repeated, with the worker's psrpc response.
+    /// An API request that must not reach two workers. For SIP it has the worker's psrpc response.
     #[cbor(n(2), tag(17))]
-    SipRequest,
+    Request,
 }
 
 /// The progress of an operation, in order.
@@ -165,7 +165,7 @@ impl Operation {
 
     pub(crate) fn expires_at(&self) -> Option<UnixMillis> {
         match self.kind {
-            OperationKind::SipRequest => Some(self.written_at.after(SIP_REQUEST_MS)),
+            OperationKind::Request => Some(self.written_at.after(WORKER_REQUEST_MS)),
             _ => (!self.stage.is_open()).then(|| self.written_at.after(OPERATION_MS)),
         }
     }

@@ -15,6 +15,7 @@ use crate::id_source::IdSource;
 use crate::json::{self, Described};
 use crate::token::{Claims, VideoGrant};
 
+mod attempt;
 mod dispatch;
 pub mod egress;
 mod error;

@@ -41,6 +41,8 @@ pub enum Action {
     Publish(String, Bytes),
     /// Sets a key for this long, unless it is set. The reply is [`OK`] or null.
     Lock(String, Duration),
+    /// Replies [`OK`], and closes the connection.
+    Quit,
 }
 
 /// Why the connection must close. `Display` gives the error reply.
@@ -173,7 +175,8 @@ impl Connection {
                 "NOAUTH set the worker's redis.password to the password of worker_bus",
             ))),
             (b"ping", [] | [_]) => Some(Action::Reply(self.pong(arguments.first()))),
-            (b"select", [_]) | (b"quit", []) => Some(reply(OK)),
+            (b"select", [_]) => Some(reply(OK)),
+            (b"quit", []) => Some(Action::Quit),
             (b"publish", [channel, payload]) => {
                 name(channel).map(|channel| Action::Publish(channel, payload.clone().into()))
             }

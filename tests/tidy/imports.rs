@@ -10,10 +10,10 @@ use super::{root, sources};
 const NODE: &[&str] = &[
     "run",
     "api",
-    "bus",
     "control",
     "session",
     "takeover",
+    "bus",
     "executor",
     "audience",
     "regions",

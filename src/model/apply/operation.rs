@@ -192,7 +192,7 @@ impl State {
         self.deadlines
             .due(UnixMillis(u64::MAX))
             .find_map(|due| match due {
-                Due::Operation(id) if self.operation(id)?.kind != OperationKind::SipRequest => {
+                Due::Operation(id) if self.operation(id)?.kind != OperationKind::Request => {
                     Some(id.clone())
                 }
                 _ => None,

@@ -1,5 +1,6 @@
 //! The port of the embedded bus. Each connection has a task, which drives a `flotilla_signal::resp::Connection`.
 
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -78,8 +79,12 @@ async fn serve(bus: Bus, stream: Stream, connection: Connection) {
                 read = reader.read_buf(&mut input) => if !matches!(read, Ok(1..)) { return },
                 () = sleep_until(authenticate_by) => return,
             }
-            if let Err(violation) = client.handle_input(&mut input).await {
-                return client.refuse(violation);
+            match client.handle_input(&mut input).await {
+                Ok(ControlFlow::Continue(())) => {}
+                Ok(ControlFlow::Break(())) => {
+                    return client.subscriber.send(resp::encode(&resp::OK));
+                }
+                Err(violation) => return client.refuse(violation),
             }
             if client.connection.is_authenticated() && authenticate_by.take().is_some() {
                 // This protects the connection from eviction.
@@ -103,12 +108,13 @@ async fn serve(bus: Bus, stream: Stream, connection: Connection) {
 }
 
 impl Client {
-    async fn handle_input(&mut self, input: &mut BytesMut) -> Result<(), Violation> {
+    async fn handle_input(&mut self, input: &mut BytesMut) -> Result<ControlFlow<()>, Violation> {
         while let Some(action) = self.connection.poll(input)? {
             let Self {
                 bus, subscriber, ..
             } = &self;
             match action {
+                Action::Quit => return Ok(ControlFlow::Break(())),
                 Action::Reply(reply) => subscriber.send(reply),
                 Action::Subscribe(channels, reply) => {
                     let mut broker = lock(&bus.0.broker);
@@ -132,7 +138,7 @@ impl Client {
             }
             tokio::task::consume_budget().await;
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
     fn refuse(&self, violation: Violation) {

@@ -15,7 +15,9 @@ use proto::egress_info::Request;
 
 use super::step::{Context, Step, Steps};
 use super::worker::{self, CallError, WorkerCall};
-use super::{ApiError, ApiRequest, Call, Code, Format, Scope, Service, check_size, ensure};
+use super::{
+    ApiError, ApiRequest, Call, Code, Format, Scope, Service, attempt, check_size, ensure,
+};
 use crate::convert::nanos;
 use crate::id_source::IdSource;
 use crate::json::{Described, describe};
@@ -94,7 +96,9 @@ fn start<T: Described>(
     } else {
         Scope::Room(room.clone())
     };
-    request.steps(scope, Some(START_TIMEOUT), move |context| {
+    let record = attempt::record(request, "RQ_", &room);
+    let id = info.egress_id.clone();
+    let start = move |context: Context<'_>| {
         if !room.0.is_empty() {
             let room = context
                 .state
@@ -104,6 +108,14 @@ fn start<T: Described>(
             info.room_id = room.sid.to_string();
         }
         launch(context, info, START_RETRIES)
+    };
+    request.steps(scope, Some(START_TIMEOUT), |context| {
+        attempt::start_alone(
+            context,
+            record,
+            move |context| find(context, &id).ok().map(info_of),
+            start,
+        )
     })
 }
 

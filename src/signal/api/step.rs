@@ -72,8 +72,8 @@ impl<I: 'static, T: 'static> Next<I, T> {
         self.0(context, outcome)
     }
 
-    fn then<U: 'static>(self, last: Next<T, U>) -> Next<I, U> {
-        Next::new(|context, outcome| self.resume(context, outcome)?.chain(context, last))
+    fn then<U: 'static>(self, last: Next<Result<T, ApiError>, U>) -> Next<I, U> {
+        Next::new(|context, outcome| Step::chain(self.resume(context, outcome), context, last))
     }
 }
 
@@ -110,25 +110,34 @@ impl<T: 'static> Step<T> {
         Ok(Self::Wait(time, Next::new(|context, ()| next(context))))
     }
 
+    /// Runs `steps`, and passes their result or error to `last`.
+    pub(super) fn chain<U: 'static>(
+        steps: Steps<T>,
+        context: Context<'_>,
+        last: Next<Result<T, ApiError>, U>,
+    ) -> Steps<U> {
+        match steps {
+            Err(error) => last.resume(context, Err(error)),
+            Ok(Self::Done(result)) => last.resume(context, Ok(result)),
+            Ok(Self::Propose(command, next)) => Ok(Step::Propose(command, next.then(last))),
+            Ok(Self::Call(call, next)) => Ok(Step::Call(call, next.then(last))),
+            Ok(Self::Wait(time, next)) => Ok(Step::Wait(time, next.then(last))),
+        }
+    }
+
     /// Converts the final result.
     pub(super) fn map<U: 'static>(
         self,
         context: Context<'_>,
         convert: impl FnOnce(Context<'_>, T) -> Result<U, ApiError> + Send + 'static,
     ) -> Steps<U> {
-        self.chain(
+        Self::chain(
+            Ok(self),
             context,
-            Next::new(|context, result| convert(context, result).map(Step::Done)),
+            Next::new(|context, result: Result<T, ApiError>| {
+                convert(context, result?).map(Step::Done)
+            }),
         )
-    }
-
-    fn chain<U: 'static>(self, context: Context<'_>, last: Next<T, U>) -> Steps<U> {
-        match self {
-            Self::Done(result) => last.resume(context, result),
-            Self::Propose(command, next) => Ok(Step::Propose(command, next.then(last))),
-            Self::Call(call, next) => Ok(Step::Call(call, next.then(last))),
-            Self::Wait(time, next) => Ok(Step::Wait(time, next.then(last))),
-        }
     }
 }
 

@@ -88,6 +88,7 @@ class Node:
         self.port, self.cluster_port, self.admin_port = free_port(), free_port(), free_port()
         self.udp_port = free_udp_ports(shards)
         self.metrics_port = free_port() if metrics else None
+        self.bus_address = f"127.0.0.1:{free_port()}"
         self.process = None
         self.killed = False
 
@@ -125,6 +126,8 @@ class Node:
         }
         if self.shards > 1:
             config["rtc"].update(shards=self.shards, udp_port=f"{self.udp_port}-{self.udp_port + self.shards - 1}")
+        if "worker_bus" in settings:
+            config["worker_bus"] = {"bind": self.bus_address, **settings["worker_bus"]}
         if self.metrics_port:
             config["prometheus"] = {"port": self.metrics_port}
         # Write the YAML configuration as JSON, which is a subset of YAML.

@@ -199,9 +199,9 @@ def test_livekit_config_file_and_flags_start_a_node():
     node = cluster.node(1)
     first = free_udp_ports(2)
     media = f"port_range_start: {first}, port_range_end: {first + 1}"
-    node.config.write_text(f"keys: {{devkey: secret}}\nredis: {{address: 'localhost:6379'}}\nrtc: {{{media}}}\n")
+    node.config.write_text(f"keys: {{devkey: secret}}\nredis: {{address: 'localhost:{free_port()}'}}\nrtc: {{{media}}}\n")
     checked = cluster.cli("config", "check", str(node.config)).stdout
-    assert "redis" in checked and "port_range" not in checked
+    assert "redis" not in checked and "port_range" not in checked
     flags = ["--config", str(node.config), "--audio.active_level", "30"]
     assert "cluster.bootstrap_expect" in cluster.cli(*flags, "--redis-host", "redis:6379", check=False).stderr
     assert "rtc.udp_port" in cluster.cli(*flags, "--rtc.udp_prot=1", check=False).stderr
@@ -209,7 +209,7 @@ def test_livekit_config_file_and_flags_start_a_node():
     for _ in range(2):
         with started_like_livekit(cluster, flags):
             (warning,) = [text for text in node.log.read_text().splitlines() if "no effect" in text]
-            assert "redis" in warning and "audio" in warning and "port_range" not in warning
+            assert "audio" in warning and "redis" not in warning and "port_range" not in warning
             assert f"udp_ports=[{first}" in node.log.read_text()
     cluster.check_logs()
 

@@ -13,15 +13,19 @@ GO = pathlib.Path(__file__).resolve().parent.parent / "go"
 MODES = ["two connections", "one connection"]
 
 
-@pytest.fixture(scope="session")
-def program():
-    """Compiles the Go test binary into the target directory. The first build takes about a minute."""
-    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "interop-go"
+def compile_go(command, package, name):
+    """Compiles a Go package into the target directory. The first build takes about a minute."""
+    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / name
     # These settings shorten the first build: no inlining, no debug data, fewer garbage collections.
     environment = dict(os.environ, CGO_ENABLED="0", GOGC="400")
     quick = ["-trimpath", "-gcflags=all=-l -dwarf=false", "-ldflags=-s -w"]
-    subprocess.run(["go", "test", "-c", *quick, "-o", target, "."], cwd=GO, env=environment, timeout=1200, check=True)
+    subprocess.run(["go", *command, *quick, "-o", target, package], cwd=GO, env=environment, timeout=1200, check=True)
     return target
+
+
+@pytest.fixture(scope="session")
+def program():
+    return compile_go(["test", "-c"], ".", "interop-go")
 
 
 def run(program, cluster, names, seconds):

@@ -146,13 +146,14 @@ def test_ingress_api_speaks_json_and_refuses_what_needs_a_worker(cluster, room):
             ("Ingress/CreateIngress", whip | {"inputType": "RTMP_INPUT"}),
             ("Ingress/CreateIngress", whip | {"inputType": "URL_INPUT", "url": "http://127.0.0.1:9/clip.mp4"}),
             ("Ingress/CreateIngress", whip | {"enableTranscoding": True}),
-            ("Egress/StartTrackEgress", {"roomName": room}),
-            ("Egress/ListEgress", {}),
-            ("SIP/ListSIPInboundTrunk", {}),
+            ("Egress/StartWebEgress", {"url": "https://page.test/", "fileOutputs": [{"filepath": "a.mp4"}]}),
         ):
             start = time.monotonic()
             status, error = await call(cluster, method, **body)
             assert (status, error["code"]) == (503, "unavailable"), (method, body)
             assert time.monotonic() < start + 2
+        assert (await call(cluster, "Egress/ListEgress"))[1]["items"] == []
+        status, trunk = await call(cluster, "SIP/CreateSIPInboundTrunk", trunk={"numbers": ["+15550100"]})
+        assert status == 200 and (await call(cluster, "SIP/ListSIPInboundTrunk"))[1]["items"] == [trunk]
 
     asyncio.run(scenario())

@@ -99,7 +99,7 @@ fn egress_record_goes_a_day_after_its_end_also_after_a_snapshot() {
 fn only_one_of_two_nodes_begins_a_sip_request() {
     let mut replica = Replica::new();
     let begin = Command::Operation(OperationCommand::Replace(
-        report(OperationKind::SipRequest, Stage::Starting, [0, 0]).into(),
+        report(OperationKind::Request, Stage::Starting, [0, 0]).into(),
         None,
     ));
     replica.done(begin.clone());

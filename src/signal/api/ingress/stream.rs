@@ -16,7 +16,7 @@ use super::{current_info, find_key, not_found, open, seal};
 use crate::api::egress::redact;
 use crate::api::step::{Context, Step, Steps};
 use crate::api::worker::{self, WorkerCall};
-use crate::api::{ApiError, ApiRequest, Call, Scope, check_size, ensure};
+use crate::api::{ApiError, ApiRequest, Call, Scope, attempt, check_size, ensure};
 use crate::psrpc::{Address, rpc};
 
 pub(super) const WORKER: &str = "ingress";
@@ -56,6 +56,7 @@ pub(super) fn pull(
     )?;
     info.state = Some(Default::default());
     let key = EntryKind::Ingress.key(info.ingress_id.as_str().into());
+    let record = attempt::record(request, "RQ_", &info.room_name.as_str().into());
     let body = rpc::StartIngressRequest {
         info: Some(info),
         ..Default::default()
@@ -65,12 +66,16 @@ pub(super) fn pull(
         &body,
         START_TIMEOUT,
     );
-    request.change(Scope::Cluster, move |context| match context.value(&key) {
-        Ok(started) => current_info(context, started, "").map(Step::Done),
-        // The worker continues even if no node has answered its own `CreateIngress`.
-        Err(_) => Step::call(call, |context, result| {
+    let find =
+        move |context: Context<'_>| current_info(context, context.value(&key).ok()?, "").ok();
+    // The worker continues even if no node has answered its own `CreateIngress`.
+    let start = |_: Context<'_>| {
+        Step::call(call, |context, result| {
             store(context, worker::response(WORKER, result)?)
-        }),
+        })
+    };
+    request.change(Scope::Cluster, |context| {
+        attempt::start_alone(context, record, find, start)
     })
 }
 

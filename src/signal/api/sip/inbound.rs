@@ -111,6 +111,13 @@ impl Invite {
         }
     }
 
+    /// Whether no trunk is for the called number. Such a call is left to the rules.
+    fn concerns_none_of(&self, trunks: &[InboundTrunk]) -> bool {
+        !trunks
+            .iter()
+            .any(|trunk| selects(&trunk.numbers, &self.parties.local))
+    }
+
     /// Returns the most specific trunk that takes the call.
     fn trunk<'a>(&self, trunks: &'a [InboundTrunk]) -> Option<&'a InboundTrunk> {
         trunks
@@ -214,12 +221,8 @@ pub(in crate::api) fn dispatch(
         Vec::from_iter(super::find(context, &request.sip_trunk_id).ok())
     };
     let trunk = invite.trunk(&trunks);
-    // As in LiveKit, a rule without `trunk_ids` also takes calls to a number that has no trunk.
-    let is_admitted = trunk.is_some()
-        || request.sip_trunk_id.is_empty()
-            && trunks
-                .iter()
-                .all(|one| invite.trunk_mismatch(one) == Some(Field::Numbers));
+    let is_admitted =
+        trunk.is_some() || request.sip_trunk_id.is_empty() && invite.concerns_none_of(&trunks);
     let trunk = trunk.cloned().unwrap_or_default();
     let entered = if request.no_pin {
         Some("")
@@ -380,5 +383,34 @@ fn accept(
                 .then_some(proto::SipFeature::KrispEnabled.into()),
         ),
         ..response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trunk_decides_on_each_call_to_its_number() {
+        let trunks = [InboundTrunk {
+            numbers: vec!["100".into()],
+            allowed_addresses: vec!["192.0.2.0/24".into()],
+            ..Default::default()
+        }];
+        for (called, source, is_taken, is_concerned) in [
+            ("100", "192.0.2.7:5060", true, true),
+            ("100", "198.51.100.7", false, true),
+            ("101", "192.0.2.7", false, false),
+        ] {
+            let parties = Parties {
+                call_id: String::new(),
+                remote: "1".into(),
+                remote_host: "carrier.test".into(),
+                local: called.into(),
+            };
+            let invite = Invite::new(None, parties, source.into());
+            assert_eq!(invite.trunk(&trunks).is_some(), is_taken);
+            assert_eq!(!invite.concerns_none_of(&trunks), is_concerned);
+        }
     }
 }

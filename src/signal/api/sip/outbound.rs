@@ -1,13 +1,13 @@
 //! Asks a SIP worker to dial a number or to transfer a call, at most once for each request.
 //!
-//! The bus grants a call to one worker. A backend's retry can reach another node, so a request with an
-//! idempotency key is committed as an [`Operation`] before any worker gets it.
+//! The bus grants a call to one worker. Unlike the start of an egress, an [`attempt`] with an unknown result is
+//! never repeated.
 
 use std::time::Duration;
 
-use flotilla_model::command::{Command, Rejection};
-use flotilla_model::id::{Identity, RoomName};
-use flotilla_model::operation::{Operation, OperationCommand, OperationKind, Stage};
+use flotilla_model::command::Rejection;
+use flotilla_model::id::Identity;
+use flotilla_model::operation::{Operation, Stage};
 use livekit_protocol as proto;
 use prost::Message;
 
@@ -15,13 +15,13 @@ use super::field::{check_headers, check_media, is_one_line, is_token, merge_medi
 use super::inbound::{CALL_ID, Parties};
 use super::record::check_outbound;
 use super::{OutboundTrunk, find, read_with};
+use crate::api::attempt::{self, POLL_INTERVAL};
 use crate::api::step::{Context, Step, Steps};
 use crate::api::worker::{self, CallError, CallResult, WorkerCall};
 use crate::api::{ApiError, ApiRequest, Call, Code, Scope, ensure, invalid, or};
 use crate::id_source::{IdSource, format_sid};
 use crate::psrpc::wire::Response;
 use crate::psrpc::{Address, rpc};
-use crate::session::CommitError;
 
 const WORKER: &str = "SIP";
 /// LiveKit's timeout for dialling, and its default for a transfer.
@@ -32,7 +32,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(80);
 const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// How long a retry waits for the first attempt's participant. The worker joins before it dials.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DISPLAY_NAME_BYTES_MAX: usize = 128;
 
 /// Handles `CreateSIPParticipant`.
@@ -42,7 +41,7 @@ pub(super) fn dial(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call,
     check_call(&body)?;
     let bits = request.id_bits(ids);
     let call_id = format_sid("SCL_", bits);
-    let record = record(request, &call_id, &room);
+    let record = attempt::record(request, "SCL_", &room);
     let timeout = if body.wait_until_answered {
         ANSWER_TIMEOUT
     } else {
@@ -221,7 +220,7 @@ fn worker_request(
 }
 
 /// Handles `TransferSIPParticipant`.
-pub(super) fn transfer(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+pub(super) fn transfer(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::TransferSipParticipantRequest = read_with(request, |grant| grant.call)?;
     ensure(
         !body.room_name.is_empty() && !body.participant_identity.is_empty(),
@@ -238,7 +237,7 @@ pub(super) fn transfer(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<C
         .filter(|given| !given.is_zero())
         .unwrap_or(DIAL_TIMEOUT)
         .min(TRANSFER_TIMEOUT_MAX);
-    let record = record(request, &format_sid("STR_", request.id_bits(ids)), &room);
+    let record = attempt::record(request, "RQ_", &room);
     request.steps(Scope::Room(room.clone()), Some(timeout), move |context| {
         let first_attempt = record
             .as_ref()
@@ -294,17 +293,6 @@ fn refer_to(given: &str) -> Option<String> {
         "tel" => Some(uri.to_owned()),
         _ => None,
     }
-}
-
-/// Returns the record by which a retry of `request` is recognised. That needs an idempotency key.
-fn record(request: &ApiRequest<'_>, id: &str, room: &RoomName) -> Option<Operation> {
-    request.request_id?;
-    Some(Operation::new(
-        id.into(),
-        OperationKind::SipRequest,
-        request.config.region.as_str().into(),
-        room.clone(),
-    ))
 }
 
 /// The participant that shows how a call has fared, if the node that dialled it has died.
@@ -371,21 +359,14 @@ fn call_once(
                 call.timeout
             },
         ),
-        (None, unsent) => {
-            let begin = OperationCommand::Replace(
-                record.clone().into(),
-                unsent.map(|unsent| unsent.written_at),
-            );
-            return Step::try_propose(
-                Command::Operation(begin),
-                move |context, result| match result {
-                    Ok(()) => Step::call(call, |_, result| store_result(record, result)),
-                    Err(CommitError::Rejected(Rejection::ConcurrentChange)) => {
-                        call_once(context, call, Some(record), callee)
-                    }
-                    Err(error) => Err(ApiError::from(&error)),
-                },
-            );
+        (None, _) => {
+            return attempt::begin(context, record.clone(), |context, is_first| {
+                if is_first {
+                    Step::call(call, |_, result| store_result(record, result))
+                } else {
+                    call_once(context, call, Some(record), callee)
+                }
+            });
         }
     };
     if context.now > since.after(timeout.as_millis() as u64) {
