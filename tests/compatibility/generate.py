@@ -18,6 +18,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 RESULTS = {
     r"^test (?:\S+::)?(?P<name>\w+) \.\.\. (?P<result>\w+)": "",
     r"\.py::(?P<name>\w+)(?:\[.*\])? (?P<result>[A-Z]+)\b": "Python",
+    r"test_workers\.py::test_scenario\[(?P<name>\w+)-\w+\] (?P<result>[A-Z]+)\b": "worker stand-ins",
     r"^(?P<result>[A-Z]+) (?P<name>Test\w+)$": "Go suite",
 }
 OTHER_CLIENTS = {
@@ -44,6 +45,7 @@ OTHER_CLIENTS = {
     "test_livekit_file_for_a_vm_*": "Python",
     "test_livekit_*": "",
     "test_agent_dispatch_tolerates_*": "",
+    "api_python_sdk": "Python, worker stand-ins",
 }
 INTRODUCTION = """# Compatibility with LiveKit
 
