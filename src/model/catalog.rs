@@ -4,6 +4,7 @@
 //! regions and the sealing of backups are generic too. A new kind adds a variant to [`EntryKind`].
 //! See `docs/adr/2026-12-31-catalog.md`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use minicbor::{Decode, Encode};
@@ -61,6 +62,9 @@ pub enum Value {
         /// The whole record.
         #[cbor(n(2), tag(17))]
         sealed: Sealed,
+        /// For each list by which the record is searched, the hashes of its items.
+        #[cbor(n(3), tag(17))]
+        index: Vec<BTreeSet<u64>>,
     },
 }
 
@@ -104,8 +108,9 @@ impl Value {
     /// Erases the secrets and large fields, which a tombstone must not keep.
     pub(crate) fn redact(&mut self) {
         *self.sealed_mut() = Sealed::default();
-        if let Self::Ingress(ingress) = self {
-            ingress.settings.participant_metadata = String::new();
+        match self {
+            Self::Ingress(ingress) => ingress.settings.participant_metadata = String::new(),
+            Self::Opaque { index, .. } => index.clear(),
         }
     }
 

@@ -148,6 +148,8 @@ pub struct Quirks {
     pub needs_dependency_descriptor: bool,
     /// How the client gets its standby's candidate. `None` unless it is known to follow a nomination by that node.
     pub standby_candidate: Option<CandidateDelivery>,
+    /// The client stops reading a track when its SSRC changes. Its standby continues its streams, without a nomination.
+    pub needs_stable_ssrcs: bool,
 }
 
 /// How a client gets an ICE candidate.

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 
 use crate::encoding::{adapter, digest};
-use crate::id::{EntryId, Identity, Region, RoomName, RoomSid, TrackSid, UnixMillis};
+use crate::id::{
+    EntryId, Identity, ParticipantSid, Region, RoomName, RoomSid, TrackSid, UnixMillis,
+};
 use crate::limit::{OPERATION_MS, WORKER_REQUEST_MS};
 use crate::region::Regions;
 use crate::sealed::Sealed;
@@ -47,7 +49,7 @@ pub enum Stage {
     /// The worker finishes its output.
     #[cbor(n(3), tag(17))]
     Ending,
-    /// A node has given it up. A worker's late result replaces this stage.
+    /// A node has given it up. A worker's later report replaces this stage.
     #[cbor(n(4), tag(17))]
     Abandoned,
     /// The worker has reported the result.
@@ -69,9 +71,12 @@ pub enum Recorded {
     /// The whole room.
     #[cbor(n(0), tag(17))]
     Room,
-    /// One publisher.
+    /// One session of a publisher.
     #[cbor(n(1), tag(17))]
-    Participant(#[cbor(n(0), tag(17))] Identity),
+    Participant(
+        #[cbor(n(0), tag(17))] Identity,
+        #[cbor(n(1), tag(17))] ParticipantSid,
+    ),
     /// One track.
     #[cbor(n(2), tag(17))]
     Track(#[cbor(n(0), tag(17))] TrackSid),
@@ -127,7 +132,7 @@ pub struct Operation {
     /// The protobuf message that `kind` names, without credentials. Empty before the worker's first report.
     #[cbor(n(8), tag(17), with = "minicbor::bytes")]
     pub info: Vec<u8>,
-    /// Receivers of its events, besides those of the nodes and the room.
+    /// Receivers of its events, besides those of the nodes. The state machine adds the room's, which may close first.
     #[cbor(n(9), tag(17))]
     pub webhooks: BTreeSet<Webhook>,
 }
@@ -150,11 +155,13 @@ impl Operation {
         }
     }
 
-    /// Orders reports, which can arrive late or twice. Only an ingress can return to an earlier stage.
+    /// Orders reports, which can arrive late or twice. A result is final, except that an ingress has further streams.
     pub(crate) fn rank(&self) -> impl Ord + '_ {
-        let stream = (self.kind == OperationKind::Ingress)
-            .then_some((self.started_at_ns, self.updated_at_ns));
-        (stream, &self.stage, self.updated_at_ns)
+        let major = match self.kind {
+            OperationKind::Ingress => self.started_at_ns,
+            _ => i64::from(self.stage == Stage::Ended),
+        };
+        (major, self.updated_at_ns, &self.stage)
     }
 
     /// Orders the copies of two regions.

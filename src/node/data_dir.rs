@@ -370,7 +370,7 @@ impl DataDir {
         self.write(CERTIFICATE, pem.as_bytes())
     }
 
-    /// Returns the secret that seals credentials while the node has no `cluster.secret`. `is_needed` creates it.
+    /// Returns the secret of a single node without `cluster.secret`. `is_needed` creates it.
     ///
     /// # Errors
     /// The file cannot be read or written.

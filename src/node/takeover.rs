@@ -137,7 +137,7 @@ impl SessionRef {
                     Target::Subscriber => PeerRole::Subscriber,
                 },
                 negotiated_channels: single && client.protocol >= FIXED_CHANNELS_SINCE,
-                quirks: quirks(client, ""),
+                quirks: quirks(client, "", participant.permission.recorder),
                 proxy,
                 from: Box::new(snapshot),
             };

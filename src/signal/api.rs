@@ -195,6 +195,8 @@ pub enum Call {
         scope: Scope,
         /// How long the steps may wait for a worker. `None` if they change nothing.
         change: Option<Duration>,
+        /// The record that an earlier attempt may have left in any region. That region then takes the call.
+        attempt: Option<EntryId>,
         /// Computes the first step.
         first: Next<(), Vec<u8>>,
     },
@@ -218,6 +220,14 @@ pub enum Scope {
 }
 
 impl Call {
+    /// Sends a retry to the region that has the record `id`.
+    fn following(mut self, id: Option<EntryId>) -> Self {
+        if let Self::Steps { attempt, .. } = &mut self {
+            *attempt = id;
+        }
+        self
+    }
+
     /// Returns the rooms that the call reads or changes.
     #[must_use]
     pub fn scope(&self) -> Scope {
@@ -269,6 +279,7 @@ impl ApiRequest<'_> {
         Ok(Call::Steps {
             scope,
             change,
+            attempt: None,
             first,
         })
     }

@@ -177,12 +177,12 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Begins to wait for bids.
+    /// Begins to wait for the first bid, until `deadline`.
     #[must_use]
-    pub fn new(now: Instant) -> Self {
+    pub const fn new(deadline: Instant) -> Self {
         Self {
             best: None,
-            deadline: now + BID_TIMEOUT,
+            deadline,
         }
     }
 
@@ -194,11 +194,11 @@ impl Selection {
                 .as_ref()
                 .is_none_or(|best| bid.affinity > best.affinity)
         {
-            self.deadline = self.deadline.min(if bid.affinity >= 1.0 {
-                now
-            } else {
-                now + BETTER_BID_TIMEOUT
-            });
+            if bid.affinity >= 1.0 {
+                self.deadline = now;
+            } else if self.best.is_none() {
+                self.deadline = now + BETTER_BID_TIMEOUT;
+            }
             self.best = Some(bid);
         }
     }
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn highest_bid_wins_and_the_best_possible_one_ends_the_wait() {
         let now = crate::fixture::start();
-        let mut selection = Selection::new(now);
+        let mut selection = Selection::new(now + BID_TIMEOUT);
         for (server, affinity, wait) in [
             ("broken", f32::NAN, BID_TIMEOUT),
             ("full", -1.0, BID_TIMEOUT),

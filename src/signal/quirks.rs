@@ -39,9 +39,9 @@ pub fn apply_user_agent(client: &mut ClientInfo, user_agent: &str) {
 }
 
 /// Returns the workarounds for a client. `device` is its model, or empty if unknown, for example
-/// after a takeover.
+/// after a takeover. `is_recorder` is its `recorder` grant.
 #[must_use]
-pub fn quirks(client: &Client, device: &str) -> Quirks {
+pub fn quirks(client: &Client, device: &str, is_recorder: bool) -> Quirks {
     let browser = client.browser.to_ascii_lowercase();
     let os = client.os.to_ascii_lowercase();
     let is_firefox = client.is_firefox();
@@ -75,6 +75,8 @@ pub fn quirks(client: &Client, device: &str) -> Quirks {
         has_no_signalling: client.uses_http.is_some(),
         needs_close_notify: is_encoder,
         standby_candidate,
+        // Pion reports a new SSRC as a new track, which LiveKit's egress worker ignores.
+        needs_stable_ssrcs: is_recorder && client.sdk == Sdk::Go as i32,
         ..Quirks::default()
     }
 }
@@ -117,7 +119,7 @@ mod tests {
                 browser: browser.to_owned(),
                 ..Client::default()
             };
-            let found = quirks(&client, device);
+            let found = quirks(&client, device, false);
             (found.no_red, found.no_h264, found.forgets_codecs)
         };
         let plain = (false, false, false);
@@ -156,7 +158,7 @@ mod tests {
                 ..Client::default()
             };
             assert_eq!(
-                quirks(&client, "").standby_candidate,
+                quirks(&client, "", false).standby_candidate,
                 expected,
                 "{client:?}"
             );

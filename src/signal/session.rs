@@ -202,6 +202,8 @@ pub struct Claimed {
     /// The previous home may have acknowledged the client's reliable messages up to this sequence
     /// number. The restored data channels continue after it.
     pub acknowledged: u32,
+    /// Whether the streams to the client continue on their SSRCs.
+    pub keeps_ssrcs: bool,
 }
 
 /// The reason why a Raft proposal failed.

@@ -564,6 +564,7 @@ impl World {
             snapshot,
             last_sequence,
             acknowledged: claim::acknowledged(&replies),
+            keeps_ssrcs: false,
         });
         self.observer.coverage.ice_restarts += u64::from(mode == Mode::IceRestart);
         self.sessions_soon(id);

@@ -109,7 +109,7 @@ pub(super) const KEYS: &[Key] = &[
         "redis.username",
         "text",
         "none",
-        "The ACL user. It needs `PING`, `PUBLISH`, `SUBSCRIBE` and `PUBSUB`, on all channels.",
+        "The ACL user. It needs `PING`, `PUBLISH` and `SUBSCRIBE`, on all channels.",
     ),
     node(
         "redis.password",

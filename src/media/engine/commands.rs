@@ -244,6 +244,9 @@ impl Engine {
             });
         if outcome.is_ok() {
             peer.described.answered(text);
+            if peer.negotiation.quirks().needs_stable_ssrcs {
+                self.checkpoint_soon(now, id);
+            }
         }
         match outcome {
             Ok(()) => self.sync(now, id),

@@ -81,8 +81,31 @@ impl State {
             }
             _ => {}
         }
+        let inherited = match &known {
+            _ if given.kind == OperationKind::Request => None,
+            Some(known)
+                if given.kind == OperationKind::Egress
+                    || known.started_at_ns == given.started_at_ns =>
+            {
+                Some(&known.webhooks)
+            }
+            _ => self
+                .rooms
+                .get(&given.room)
+                .map(|room| &room.services.webhooks),
+        };
+        let webhooks: BTreeSet<_> = given
+            .webhooks
+            .iter()
+            .chain(inherited.into_iter().flatten())
+            .collect();
         let operation = Arc::new(Operation {
             written_at: at.above(written_at),
+            webhooks: webhooks
+                .into_iter()
+                .take(limit::WEBHOOKS_MAX)
+                .cloned()
+                .collect(),
             ..given.clone()
         });
         let is_repeated = known.is_some_and(|known| {
@@ -101,12 +124,7 @@ impl State {
 
     fn queue_operation(&mut self, at: UnixMillis, operation: &Arc<Operation>) {
         let configured = self.outbox.configured.values().flat_map(|all| &**all);
-        let of_room = self
-            .rooms
-            .get(&operation.room)
-            .into_iter()
-            .flat_map(|room| &room.services.webhooks);
-        let webhooks = configured.chain(of_room).chain(&operation.webhooks);
+        let webhooks = configured.chain(&operation.webhooks);
         let receivers: BTreeSet<_> = webhooks
             .filter(|one| one.wants(operation.event()))
             .map(|one| one.receiver.clone())
@@ -261,7 +279,7 @@ impl State {
                     self.record_once(
                         context.at,
                         &room,
-                        Recorded::Participant(publisher.identity.clone()),
+                        Recorded::Participant(publisher.identity.clone(), publisher.sid.clone()),
                     );
                 }
                 if egress.records_tracks {
@@ -283,6 +301,7 @@ impl State {
             self.store_operation(Arc::new(Operation {
                 stage,
                 written_at: at,
+                webhooks: room.services.webhooks.clone(),
                 ..egress
             }));
         }

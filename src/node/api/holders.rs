@@ -14,7 +14,7 @@ use flotilla_control::holders::{is_out_of_reach, substitutes};
 use flotilla_model::State;
 use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{EntryId, Identity, Region, RoomName};
-use flotilla_signal::api::{ApiError, Call, Code, Format, Query, egress, ingress, room};
+use flotilla_signal::api::{ApiError, Call, Code, Format, Query, Scope, egress, ingress, room};
 use flotilla_signal::connect::Connect;
 use futures_util::future::join_all;
 
@@ -379,20 +379,56 @@ impl Shared {
         Ok(None)
     }
 
-    /// Passes an API call to the region of an egress, or else to its backup region. Returns `None` if that is this one.
-    pub(super) async fn call_in_region_of(
+    /// Passes a call of the server API to the region with its record or its room. Returns `None` if that is this one.
+    pub(super) async fn route_call(
         &self,
-        id: &EntryId,
+        route: Route,
         request: &mut Parts,
         body: &Bytes,
     ) -> Result<Option<Response>, ApiError> {
         let state = self.group.state();
-        let (Some(owner), None) = (
-            state.regions.of_egress(id),
-            request.extensions.get::<Forwarded>(),
-        ) else {
+        if state.regions.own.is_none() {
             return Ok(None);
+        }
+        let is_forwarded = request.extensions.get::<Forwarded>().is_some();
+        let (named, sought) = match &route.scope {
+            Scope::Egress(id) => match state.regions.of_egress(id) {
+                Some(region) => (Some(region.clone()), route.attempt.as_ref()),
+                None => (None, Some(id)),
+            },
+            _ => (None, route.attempt.as_ref()),
         };
+        let mut found = None;
+        if let Some(id) = sought {
+            found = self.runner.bus.region_of(id).await;
+            if found.is_none() && !is_forwarded {
+                found = self.runner.bus.locate(id).await;
+            }
+        }
+        match (found.or(named), &route.scope) {
+            (Some(owner), _) if !is_forwarded => {
+                request.extensions.insert(ExtraTime {
+                    wait: route.kind.wait,
+                    ..ExtraTime::default()
+                });
+                self.call_in(&owner, request, body).await
+            }
+            (None, Scope::Room(room)) => {
+                self.call_in_other_region(room, route.kind, request, body)
+                    .await
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Passes an API call to `owner`, or else to its backup region.
+    async fn call_in(
+        &self,
+        owner: &Region,
+        request: &mut Parts,
+        body: &Bytes,
+    ) -> Result<Option<Response>, ApiError> {
+        let state = self.group.state();
         for region in state.regions.holder_and_backups(owner).collect::<Vec<_>>() {
             if Some(region) == state.regions.own_name() {
                 return Ok(None);
@@ -404,7 +440,7 @@ impl Shared {
             }
         }
         Err(unavailable(
-            "the regions that have this egress do not respond; try again",
+            "the regions that have this record do not respond; try again",
         ))
     }
 
@@ -585,6 +621,26 @@ impl Shared {
 }
 
 /// What the routing of an API call depends on.
+pub(super) struct Route {
+    scope: Scope,
+    kind: CallKind,
+    attempt: Option<EntryId>,
+}
+
+impl Route {
+    pub(super) fn of(call: &Call) -> Self {
+        Self {
+            scope: call.scope(),
+            kind: CallKind::of(call),
+            attempt: match call {
+                Call::Steps { attempt, .. } => attempt.clone(),
+                _ => None,
+            },
+        }
+    }
+}
+
+/// What a call needs of its room's region.
 #[derive(Clone, Copy, Default)]
 pub(super) struct CallKind {
     is_write: bool,
@@ -593,7 +649,7 @@ pub(super) struct CallKind {
 }
 
 impl CallKind {
-    pub(super) const fn of(call: &Call) -> Self {
+    const fn of(call: &Call) -> Self {
         Self {
             is_write: matches!(
                 call,

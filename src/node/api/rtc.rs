@@ -326,6 +326,7 @@ async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError
     let sid = reconnect.sid.clone();
     let identity = Identity(connect.claims.identity().to_owned());
     shared.sessions.await_other_regions(&connect).await;
+    shared.sessions.await_standby(&connect).await;
     // Reject a resume with a revoked token. Otherwise it could hijack a session that the same
     // identity opened with a newer token.
     if connect

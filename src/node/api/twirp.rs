@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
 use super::forward::Forwarded;
-use super::holders::CallKind;
+use super::holders::Route;
 use super::{Shared, bearer, header_text};
 use crate::audience::service::ViewerList;
 use crate::executor::Durability;
@@ -140,16 +140,7 @@ async fn answer(
             .with_rooms(|rooms, _| rooms.viewer_counts()),
     };
     let call = method.parse(&request, &mut IdSource::new(seed))?;
-    let elsewhere = match call.scope() {
-        Scope::Room(room) => {
-            shared
-                .call_in_other_region(&room, CallKind::of(&call), head, &body)
-                .await?
-        }
-        Scope::Egress(id) => shared.call_in_region_of(&id, head, &body).await?,
-        _ => None,
-    };
-    if let Some(response) = elsewhere {
+    if let Some(response) = shared.route_call(Route::of(&call), head, &body).await? {
         return Ok(response);
     }
     Ok(respond(

@@ -15,7 +15,9 @@ use tokio::time::{sleep, timeout_at};
 use super::{Bus, Replies, wall_clock_ns};
 
 /// Time after which a call is offered no more. It lets a worker reconnect, and the API answer within 3 s.
-const OFFER_TIME: Duration = Duration::from_millis(1300);
+const OFFER_TIME: Duration = Duration::from_millis(1500);
+/// The wait for a bid in the first round over several regions, so that those with full workers leave time for others.
+const FIRST_BID_TIMEOUT: Duration = Duration::from_millis(250);
 const OFFER_INTERVAL: Duration = Duration::from_millis(100);
 /// Time beyond a call's timeout in which the worker's own error can still arrive.
 pub(super) const RESPONSE_GRACE: Duration = Duration::from_millis(500);
@@ -29,8 +31,14 @@ impl Bus {
     pub(super) async fn call(&self, call: &WorkerCall) -> CallResult {
         let last_offer = Instant::now() + OFFER_TIME;
         let mut reason = CallError::NoBus;
+        let has_regions = self.0.remote.group.state().regions.own.is_some();
+        let mut bid_timeout = if has_regions && call.address.topic.is_empty() {
+            FIRST_BID_TIMEOUT
+        } else {
+            BID_TIMEOUT
+        };
         let result = loop {
-            match self.offer_anywhere(call, last_offer).await {
+            match self.offer_anywhere(call, bid_timeout, last_offer).await {
                 Err(error) if error != CallError::NoResponse => reason = reason.max(error),
                 taken => break taken,
             }
@@ -41,6 +49,7 @@ impl Bus {
                 break Err(reason);
             }
             sleep(OFFER_INTERVAL).await;
+            bid_timeout = BID_TIMEOUT;
         };
         let outcome = match &result {
             Ok(response) if response.error.is_empty() => "success",
@@ -64,12 +73,17 @@ impl Bus {
         result
     }
 
-    async fn offer_anywhere(&self, call: &WorkerCall, last_offer: Instant) -> CallResult {
+    async fn offer_anywhere(
+        &self,
+        call: &WorkerCall,
+        bid_timeout: Duration,
+        last_offer: Instant,
+    ) -> CallResult {
         let channel = call.address.requests();
         let is_untaken =
             |result: &CallResult| matches!(result, Err(error) if *error != CallError::NoResponse);
         let mut result = match self.has_subscriber(&channel).await {
-            Ok(true) => self.offer(call).await,
+            Ok(true) => self.offer(call, bid_timeout).await,
             Ok(false) if self.0.is_configured => Err(CallError::NotConnected),
             Ok(false) => Err(CallError::NoBus),
             Err(error) => Err(error),
@@ -79,14 +93,14 @@ impl Bus {
             && Instant::now() < last_offer
             && let Some(node) = futures_util::StreamExt::next(&mut others).await
         {
-            result = self.offer_through(node, call).await;
+            result = self.offer_through(node, call, bid_timeout).await;
         }
         result
     }
 
     /// Offers a call once to the workers on this region's bus.
-    pub(super) async fn offer(&self, call: &WorkerCall) -> CallResult {
-        let mut selection = Selection::new(Instant::now());
+    pub(super) async fn offer(&self, call: &WorkerCall, bid_timeout: Duration) -> CallResult {
+        let mut selection = Selection::new(Instant::now() + bid_timeout);
         let request = Request {
             body: call.body.clone(),
             ..Request::default()

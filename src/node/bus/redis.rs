@@ -12,7 +12,7 @@ use flotilla_config::{RedisConfig, RedisLogin, RedisTls, RedisTopology};
 use flotilla_signal::api::worker::CallError;
 use futures_util::StreamExt as _;
 use redis::aio::{MultiplexedConnection, PubSub};
-use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, cmd};
+use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, Value, cmd};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -85,19 +85,36 @@ impl Redis {
     }
 
     pub(super) async fn publish(&self, channel: &str, payload: &[u8]) -> Result<(), CallError> {
-        self.query(cmd("PUBLISH").arg(channel).arg(payload)).await
+        let reply = self.query(cmd("PUBLISH").arg(channel).arg(payload)).await?;
+        reply.extract_error().map(drop).map_err(|error| {
+            warn!(%error, "Redis refuses to publish");
+            CallError::BusDown
+        })
     }
 
     pub(super) async fn has_subscriber(&self, channel: &str) -> Result<bool, CallError> {
-        let (_, count): (String, u64) =
-            self.query(cmd("PUBSUB").arg("NUMSUB").arg(channel)).await?;
+        let count = self.pubsub::<(String, u64)>("NUMSUB", channel).await?;
         // A member of a cluster counts only its own clients.
-        Ok(count > 0 || matches!(self.config.topology, RedisTopology::Cluster))
+        Ok(count.is_none_or(|(_, count)| count > 0)
+            || matches!(self.config.topology, RedisTopology::Cluster))
     }
 
-    async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, CallError> {
+    /// Returns `None` if Redis refuses the command. LiveKit does not need it, so an ACL may lack it.
+    async fn pubsub<T: FromRedisValue>(
+        &self,
+        subcommand: &str,
+        argument: &str,
+    ) -> Result<Option<T>, CallError> {
+        Ok(T::from_redis_value(
+            self.query(cmd("PUBSUB").arg(subcommand).arg(argument))
+                .await?,
+        )
+        .ok())
+    }
+
+    async fn query(&self, command: &Cmd) -> Result<Value, CallError> {
         let mut connection = lock(&self.publisher).clone().ok_or(CallError::BusDown)?;
-        within(COMMAND_TIMEOUT, command.query_async(&mut connection))
+        within(COMMAND_TIMEOUT, connection.send_packed_command(command))
             .await
             .map_err(|error| {
                 warn!(%error, "a command to Redis has failed");
@@ -113,10 +130,10 @@ impl Redis {
         set_up: impl Fn(),
     ) -> anyhow::Result<Infallible> {
         let server = within(TIMEOUT, self.locate(address)).await?;
-        let mut publisher = within(TIMEOUT, self.connect(&server, &self.config.login)).await?;
+        let (mut publisher, login) =
+            within(TIMEOUT, self.connect(&server, &self.config.login)).await?;
         let subscribe = async {
-            let mut subscriber =
-                PubSub::new(&settings(&self.config.login), self.open(&server).await?).await?;
+            let mut subscriber = PubSub::new(&login, self.open(&server).await?).await?;
             subscriber.ping::<()>().await?;
             for channel in bus.0.channels.keys() {
                 subscriber.subscribe(channel).await?;
@@ -129,9 +146,9 @@ impl Redis {
         set_up();
         info!(server, "connected to Redis, the bus for LiveKit's workers");
         if self
-            .query::<Vec<String>>(cmd("PUBSUB").arg("CHANNELS").arg("Keepalive|*"))
+            .pubsub::<Vec<String>>("CHANNELS", "Keepalive|*")
             .await
-            .is_ok_and(|channels| !channels.is_empty())
+            .is_ok_and(|channels| !channels.unwrap_or_default().is_empty())
         {
             warn!(
                 "a LiveKit server uses this Redis too, and each will get some of the other's SIP calls and egress results; give Flotilla its own bus"
@@ -177,7 +194,7 @@ impl Redis {
         let RedisTopology::Sentinel(login, name) = &self.config.topology else {
             return Ok(address.to_owned());
         };
-        let mut sentinel = self.connect(address, login).await?;
+        let (mut sentinel, _) = self.connect(address, login).await?;
         let master: Option<(String, u16)> = cmd("SENTINEL")
             .arg("get-master-addr-by-name")
             .arg(name)
@@ -188,21 +205,35 @@ impl Redis {
         Ok(format!("{host}:{port}"))
     }
 
+    /// Returns a connection, and the login that the server has accepted. Before version 6, Redis knows no user.
+    /// Since then, a server without a password accepts any, but only with the user's name.
     async fn connect(
         &self,
         address: &str,
         login: &RedisLogin,
-    ) -> anyhow::Result<MultiplexedConnection> {
+    ) -> anyhow::Result<(MultiplexedConnection, RedisConnectionInfo)> {
+        let given = settings(login);
+        match self.connect_with(address, given.clone()).await {
+            Err(error) if error.is::<redis::RedisError>() && login.username.is_empty() => self
+                .connect_with(address, given.set_username("default"))
+                .await
+                .or(Err(error)),
+            result => result,
+        }
+    }
+
+    async fn connect_with(
+        &self,
+        address: &str,
+        login: RedisConnectionInfo,
+    ) -> anyhow::Result<(MultiplexedConnection, RedisConnectionInfo)> {
         let config = AsyncConnectionConfig::new().set_response_timeout(Some(TIMEOUT));
-        let (connection, driver) = MultiplexedConnection::new_with_config(
-            &settings(login),
-            self.open(address).await?,
-            config,
-        )
-        .await?;
+        let (connection, driver) =
+            MultiplexedConnection::new_with_config(&login, self.open(address).await?, config)
+                .await?;
         // The driver ends with the last clone of the connection.
         tokio::spawn(driver);
-        Ok(connection)
+        Ok((connection, login))
     }
 
     async fn open(&self, address: &str) -> anyhow::Result<Box<dyn Stream>> {

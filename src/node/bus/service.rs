@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use flotilla_model::id::{EntryId, NodeId};
+use flotilla_model::id::{EntryId, NodeId, Region};
 use flotilla_model::operation::OperationKind;
 use flotilla_raft::Lane;
 use flotilla_signal::api::worker::{CallError, CallResult, WorkerCall};
@@ -108,7 +108,12 @@ impl Bus {
     }
 
     /// Offers a call once to the workers of the region of `node`.
-    pub(super) async fn offer_through(&self, node: NodeId, call: &WorkerCall) -> CallResult {
+    pub(super) async fn offer_through(
+        &self,
+        node: NodeId,
+        call: &WorkerCall,
+        bid_timeout: Duration,
+    ) -> CallResult {
         let Address {
             service,
             method,
@@ -120,9 +125,10 @@ impl Bus {
             topic,
             body: call.body.clone().into(),
             timeout_ms: call.timeout.as_millis() as u32,
+            bid_timeout_ms: bid_timeout.as_millis() as u32,
         };
         let rpc = |channel| async { WorkersClient::new(channel).call(request).await };
-        let timeout = call.timeout + 2 * BID_TIMEOUT + RESPONSE_GRACE + REGION_TIMEOUT;
+        let timeout = call.timeout + 3 * BID_TIMEOUT + RESPONSE_GRACE + REGION_TIMEOUT;
         let reply = self
             .0
             .remote
@@ -132,6 +138,40 @@ impl Bus {
             .or(Err(CallError::NoResponse))?;
         wire::Response::decode(reply.response.ok_or(CallError::NoBid)?)
             .or(Err(CallError::NoResponse))
+    }
+
+    /// Returns the region of an operation that this region stores, or this region if that one is removed.
+    pub(crate) async fn region_of(&self, id: &EntryId) -> Option<Region> {
+        let group = &self.0.remote.group;
+        let _ = tokio::time::timeout(NODE_TIMEOUT, group.read()).await;
+        let state = group.state();
+        let owner = &state.operation(id)?.region;
+        state
+            .regions
+            .present()
+            .map(|(region, _)| region)
+            .find(|region| *region == owner)
+            .or(state.regions.own_name())
+            .cloned()
+    }
+
+    /// Asks all other regions for [`Self::region_of`].
+    pub(crate) async fn locate(&self, id: &EntryId) -> Option<Region> {
+        let rpc = |_, channel| async {
+            WorkersClient::new(channel)
+                .locate(proto::LocateOperationRequest { id: id.to_string() })
+                .await
+        };
+        let replies = self
+            .0
+            .remote
+            .mesh
+            .call_each(self.contacts(), Lane::Mesh, REGION_TIMEOUT, rpc)
+            .await;
+        replies
+            .answered
+            .into_iter()
+            .find_map(|(_, reply)| reply.region.map(Region))
     }
 
     /// Returns those of `ids` that no worker of any reachable region lists.
@@ -207,6 +247,7 @@ impl workers_server::Workers for Bus {
             topic,
             body,
             timeout_ms,
+            bid_timeout_ms,
         } = request.into_inner();
         let call = WorkerCall {
             address: Address {
@@ -218,7 +259,10 @@ impl workers_server::Workers for Bus {
             timeout: Duration::from_millis(timeout_ms.into()),
             is_optional: true,
         };
-        match self.offer(&call).await {
+        match self
+            .offer(&call, Duration::from_millis(bid_timeout_ms.into()))
+            .await
+        {
             Err(CallError::NoResponse) => {
                 Err(Status::deadline_exceeded("the worker has not answered"))
             }
@@ -226,6 +270,16 @@ impl workers_server::Workers for Bus {
                 response: result.ok().map(|response| response.encode_to_vec().into()),
             })),
         }
+    }
+
+    async fn locate(
+        &self,
+        request: Request<proto::LocateOperationRequest>,
+    ) -> Result<Response<proto::LocateOperationReply>, Status> {
+        let region = self.region_of(&request.into_inner().id.into()).await;
+        Ok(Response::new(proto::LocateOperationReply {
+            region: region.map(|region| region.0),
+        }))
     }
 
     async fn list(

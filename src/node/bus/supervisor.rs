@@ -25,6 +25,9 @@ const LEADER_INTERVAL: Duration = Duration::from_millis(250);
 /// Time in which a grant of a previous leader or attempt reaches its worker.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
+/// How long a node watches for the return of a worker, in milliseconds.
+const RETURN_MS: u64 = 60 * 60 * 1000;
+
 impl Runner {
     /// Follows each pending egress until the task is dropped.
     pub async fn start_automatic_egresses(self) {
@@ -99,15 +102,22 @@ impl Runner {
     pub async fn watch_workers(self) {
         let group = &self.remote().group;
         let mut absences = Absences::default();
+        let mut abandoned = Vec::new();
         loop {
             let next_poll = sleep(POLL_INTERVAL);
-            let (egresses, streams) = tokio::join!(
+            let (egresses, streams, ()) = tokio::join!(
                 self.absent(OperationKind::Egress),
-                self.absent(OperationKind::Ingress)
+                self.absent(OperationKind::Ingress),
+                self.reopen(&mut abandoned)
             );
             let overdue = absences.handle_poll(Instant::now(), egresses.into_iter().chain(streams));
             if leads(group) {
-                join_all(overdue.iter().map(|id| self.abandon(id))).await;
+                abandoned.extend(
+                    join_all(overdue.iter().map(|id| self.abandon(id)))
+                        .await
+                        .into_iter()
+                        .flatten(),
+                );
             }
             next_poll.await;
         }
@@ -130,20 +140,47 @@ impl Runner {
         absent
     }
 
-    async fn abandon(&self, id: &EntryId) {
-        let Some(last) = self.state().open_operations().get(id).cloned() else {
-            return;
-        };
+    /// Fails an operation, and returns its last state before that.
+    async fn abandon(&self, id: &EntryId) -> Option<Arc<Operation>> {
+        let last = self.state().open_operations().get(id)?.clone();
         let failure = worker::abandon(&last, self.remote().group.time());
-        if self
-            .propose(Command::Operation(OperationCommand::Replace(
-                failure.into(),
-                Some(last.written_at),
-            )))
-            .await
-            .is_ok()
-        {
-            warn!(%id, room = %last.room, "an egress or ingress has failed, because no worker lists it any more");
+        self.propose(Command::Operation(OperationCommand::Replace(
+            failure.into(),
+            Some(last.written_at),
+        )))
+        .await
+        .ok()?;
+        warn!(%id, room = %last.room, "an egress or ingress has failed, because no worker lists it any more");
+        Some(last)
+    }
+
+    /// Restores those of the operations that this node has `abandoned` whose workers have returned.
+    async fn reopen(&self, abandoned: &mut Vec<Arc<Operation>>) {
+        let now = self.remote().group.time();
+        abandoned.retain(|last| {
+            self.state().operation(&last.id).is_some_and(|one| {
+                one.stage == Stage::Abandoned && now < one.written_at.after(RETURN_MS)
+            })
+        });
+        for kind in [OperationKind::Egress, OperationKind::Ingress] {
+            let of_kind: Vec<_> = abandoned.iter().filter(|last| last.kind == kind).collect();
+            let ids = of_kind.iter().map(|last| last.id.clone()).collect();
+            let Ok(unlisted) = self.bus.unlisted(kind, ids).await else {
+                return;
+            };
+            for last in of_kind {
+                if !unlisted.contains(&last.id) {
+                    let _ = self
+                        .propose(
+                            Operation {
+                                updated_at_ns: last.updated_at_ns.saturating_add(1),
+                                ..Operation::clone(last)
+                            }
+                            .into(),
+                        )
+                        .await;
+                }
+            }
         }
     }
 }

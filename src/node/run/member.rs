@@ -96,8 +96,10 @@ impl Member {
         let id = start.id;
         let boot = start.boot;
         let secrets = Secrets::of(config)?;
-        let channels = channels(config, &secrets)?;
+
         let mut data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
+        let (secrets, cipher) = super::workers::lasting_secrets(config, secrets, &data)?;
+        let channels = channels(config, &secrets)?;
         if let Some(path) = data.set_aside_if_obsolete()? {
             warn!(path = %path.display(), "the previous log is set aside; delete it once the cluster is healthy");
         }
@@ -218,7 +220,7 @@ impl Member {
             paths,
             forwarding,
             local_health,
-            cipher: super::workers::cipher(config, &secrets, &data)?,
+            cipher,
             bus,
             secrets,
             sealed_certificate,

@@ -51,10 +51,14 @@ struct Offline<'a> {
 
 impl<'a> Offline<'a> {
     async fn open(config: &'a Config) -> anyhow::Result<Self> {
-        let secrets = Secrets::of(config)?;
+        let given = Secrets::of(config);
         let address = offline_address(config).await?;
         let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
         data.check_region(&config.region)?;
+        let secrets = match data.local_secret(false)? {
+            Some(local) if !config.has_lasting_secret => local.as_str().into(),
+            _ => given?,
+        };
         Ok(Self {
             group: group_config(config, &address, &data),
             config,

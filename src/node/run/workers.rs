@@ -20,18 +20,23 @@ use crate::secret::Secrets;
 /// Number of records that are resealed concurrently.
 const RESEALS_MAX: usize = 256;
 
-/// Returns the cipher for stored credentials. A node without `cluster.secret` keeps a secret in its data directory.
-pub(super) fn cipher(config: &Config, secrets: &Secrets, data: &DataDir) -> anyhow::Result<Cipher> {
-    Ok(
-        match data
-            .local_secret(!config.has_lasting_secret)?
-            .as_deref()
-            .map(Secrets::from)
-        {
-            Some(local) if !config.has_lasting_secret => local.credentials(None),
-            local => secrets.credentials(local.as_ref()),
-        },
-    )
+/// Returns the node's secrets, and the cipher for stored credentials. A node without `cluster.secret` uses one
+/// from its data directory instead of `given`, so that its credentials and backups outlast a restart.
+pub(super) fn lasting_secrets(
+    config: &Config,
+    given: Secrets,
+    data: &DataDir,
+) -> anyhow::Result<(Secrets, Cipher)> {
+    let (secrets, former) = match data
+        .local_secret(!config.has_lasting_secret)?
+        .as_deref()
+        .map(Secrets::from)
+    {
+        Some(local) if !config.has_lasting_secret => (local, None),
+        local => (given, local),
+    };
+    let cipher = secrets.credentials(former.as_ref());
+    Ok((secrets, cipher))
 }
 
 /// Moves all credentials under a previous secret to the current one. After the last node has restarted with

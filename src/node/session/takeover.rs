@@ -14,6 +14,7 @@ use flotilla_model::participant::Participant;
 
 use flotilla_signal::connect::{Connect, JoinParameters};
 use flotilla_signal::media::{self, Channel, Target};
+use flotilla_signal::quirks::quirks;
 use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, may_rejoin};
 use flotilla_signal::token::Claims;
 use tracing::info;
@@ -71,6 +72,25 @@ impl Sessions {
             let has_ended = || self.hub.find(room, &me.identity, Some(&me.sid)).is_none();
             wait_until(HANDOVER_TIMEOUT, has_ended).await;
         }
+    }
+
+    /// Delays the resume of a client that needs stable SSRCs, until its home responds or the log has
+    /// moved it. Only a move by the log lets the standby continue its streams.
+    pub async fn await_standby(&self, connect: &Connect) {
+        let Some(me) = self
+            .find_here(connect)
+            .filter(|me| quirks(&me.client, "", me.permission.recorder).needs_stable_ssrcs)
+        else {
+            return;
+        };
+        let arrived = Instant::now();
+        wait_until(READ_TIMEOUT, || {
+            self.hub.mesh().is_alive(me.home, arrived.elapsed())
+                || self
+                    .find_here(connect)
+                    .is_none_or(|current| current.epoch != me.epoch)
+        })
+        .await;
     }
 
     fn has_lost_its_home(&self, participant: &Participant) -> bool {
@@ -261,7 +281,7 @@ impl Task {
     /// Tells the engine which standby candidate the client gets.
     pub(super) async fn update_standby(&mut self, has_new_peers: bool) {
         if let Some(participant) = self.session.movable()
-            && self.session.takes_standby_candidate()
+            && self.session.is_restored_by_standby()
         {
             let session = self.session_ref(participant.epoch);
             self.checkpoints
@@ -316,7 +336,7 @@ impl Task {
     pub(super) async fn start_proxy(&mut self, receiver: &mut InboxReceiver) {
         if !self.session.kind().has_signalling() {
             // An encoder that has followed its standby must get no `close_notify` from this node.
-            if self.session.takes_standby_candidate()
+            if self.session.is_restored_by_standby()
                 && self
                     .node
                     .takeover

@@ -123,6 +123,7 @@ impl Takeover {
             snapshot: newest_session(&replies).and_then(|sealed| self.cipher.open(sid, sealed)),
             last_sequence: last_sequence(&replies),
             acknowledged: acknowledged(&replies),
+            keeps_ssrcs: claim.is_restored || is_proxied,
         };
         let mode = if claim.is_restored {
             Mode::Standby

@@ -98,6 +98,10 @@ fn start<T: Described>(
     };
     let record = attempt::record(request, "RQ_", &room);
     let id = info.egress_id.clone();
+    let attempt = record
+        .as_ref()
+        .filter(|record| record.room.0.is_empty())
+        .map(|record| record.id.clone());
     let start = move |context: Context<'_>| {
         if !room.0.is_empty() {
             let room = context
@@ -109,14 +113,15 @@ fn start<T: Described>(
         }
         launch(context, info, START_RETRIES)
     };
-    request.steps(scope, Some(START_TIMEOUT), |context| {
+    let call = request.steps(scope, Some(START_TIMEOUT), |context| {
         attempt::start_alone(
             context,
             record,
             move |context| find(context, &id).ok().map(info_of),
             start,
         )
-    })
+    })?;
+    Ok(call.following(attempt))
 }
 
 /// Offers `info` to the workers, unless one has reported it already. Its request has the credentials.

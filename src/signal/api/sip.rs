@@ -179,6 +179,7 @@ fn seal<T: Record>(context: Context<'_>, record: &T) -> Result<Value, ApiError> 
         key: T::KIND.key(record.id().into()),
         name: record.name().to_owned(),
         sealed: context.config.cipher.seal(record),
+        index: field::index(&record.filters()),
     })
 }
 
@@ -196,6 +197,27 @@ fn all<T: Record>(context: Context<'_>) -> Result<Vec<T>, ApiError> {
     context
         .state
         .values_of(T::KIND)
+        .map(|value| open(context, value))
+        .collect()
+}
+
+/// Returns at least the records whose [`Record::filters`] overlap with `filters`, and decrypts hardly any other.
+fn candidates<T: Record>(
+    context: Context<'_>,
+    filters: [&[String]; 2],
+) -> Result<Vec<T>, ApiError> {
+    let sought = field::index(&filters);
+    let may_match = |value: &&Value| match value {
+        Value::Opaque { index, .. } => index
+            .iter()
+            .zip(&sought)
+            .all(|(own, sought)| own.is_empty() || sought.is_empty() || !own.is_disjoint(sought)),
+        Value::Ingress(_) => false,
+    };
+    context
+        .state
+        .values_of(T::KIND)
+        .filter(may_match)
         .map(|value| open(context, value))
         .collect()
 }

@@ -87,7 +87,9 @@ pub fn name_and_id(queued: &QueuedEvent) -> Option<(String, String)> {
 fn event_id(room: &RoomSummary, notice: &Notice) -> String {
     let subject = match notice {
         Notice::RoomStarted | Notice::RoomDeleted | Notice::RoomExpired => 0,
-        Notice::Operation(operation) => encoding::digest(&operation.info),
+        Notice::Operation(operation) => {
+            encoding::digest(&(&operation.info, operation.updated_at_ns))
+        }
         Notice::Joined(one)
         | Notice::Left(one, _)
         | Notice::Aborted(one, _)

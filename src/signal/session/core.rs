@@ -141,7 +141,12 @@ impl Core {
         self.protocol = client.protocol;
         self.sdk = client.sdk;
         self.single = client.single_peer_connection;
-        self.quirks = quirks(client, device);
+        let is_recorder = self
+            .claims
+            .video
+            .as_ref()
+            .is_some_and(|video| video.recorder);
+        self.quirks = quirks(client, device, is_recorder);
         // Some clients react to a `LeaveRequest` with a full reconnect: those with protocol 12 or
         // older, and those built on LiveKit's Rust SDK. Close their signal connection to make them
         // resume.

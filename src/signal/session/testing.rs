@@ -229,6 +229,7 @@ impl World {
                 snapshot: None,
                 last_sequence: 7,
                 acknowledged: 9,
+                keeps_ssrcs: false,
             })),
         );
         client_id

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/livekit/protocol/auth"
 	"github.com/livekit/protocol/livekit"
 	lksdk "github.com/livekit/server-sdk-go/v2"
 	"github.com/pion/rtp/codecs"
@@ -109,13 +110,12 @@ func join(t *testing.T, url, identity string, options ...lksdk.ConnectOption) *p
 			},
 		},
 	}
-	info := lksdk.ConnectInfo{
-		APIKey:              "devkey",
-		APISecret:           "secret",
-		RoomName:            roomName(t),
-		ParticipantIdentity: identity,
+	grant := &auth.VideoGrant{RoomJoin: true, Room: roomName(t), Recorder: identity == "recorder", Hidden: identity == "recorder"}
+	token, err := auth.NewAccessToken("devkey", "secret").SetIdentity(identity).SetVideoGrant(grant).ToJWT()
+	if err != nil {
+		t.Fatal(err)
 	}
-	room, err := lksdk.ConnectToRoom(url, info, callback, options...)
+	room, err := lksdk.ConnectToRoomWithToken(url, token, callback, options...)
 	if err != nil {
 		t.Fatalf("%s cannot join: %v", identity, err)
 	}

@@ -42,6 +42,41 @@ func TestNodeDies(t *testing.T) {
 	})
 }
 
+// TestRecorderNodeDies kills the node of a recorder. LiveKit's egress worker ignores a track that is reported twice in one session.
+func TestRecorderNodeDies(t *testing.T) {
+	for name, keepsSession := range map[string]bool{"standby": true, "none": false} {
+		t.Run(name, func(t *testing.T) {
+			nodes := nodes(t)
+			balancer := newBalancer(t, nodes[0])
+			bob := join(t, nodes[2].URL, "bob")
+			recorder := join(t, balancer.url, "recorder")
+			voice, camera := bob.publishAudio(t), bob.publishVideo(t, true)
+			recorder.receives(t, "before", voice, camera)
+			sid := recorder.LocalParticipant.SID()
+			balancer.setBackends(nodes[1])
+			if err := syscall.Kill(nodes[0].PID, syscall.SIGKILL); err != nil {
+				t.Fatalf("cannot kill the node: %v", err)
+			}
+			until(t, "the recorder is back", func() bool {
+				recorder.mu.Lock()
+				defer recorder.mu.Unlock()
+				return recorder.resumed > 0
+			})
+			recorder.receives(t, "after", voice, camera)
+			recorder.mu.Lock()
+			defer recorder.mu.Unlock()
+			if kept := recorder.LocalParticipant.SID() == sid; kept != keepsSession {
+				t.Errorf("kept its session: %v", kept)
+			}
+			for track, count := range recorder.reported {
+				if keepsSession && count != 1 {
+					t.Errorf("%s was reported %d times", track, count)
+				}
+			}
+		})
+	}
+}
+
 // resumes calls `lose` to break alice's connection, and checks that media and data continue. Alice must keep her
 // sid, and bob must not see her leave.
 func resumes(t *testing.T, alice, bob *participant, lose func()) {

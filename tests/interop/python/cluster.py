@@ -133,13 +133,13 @@ class Node:
         # Write the YAML configuration as JSON, which is a subset of YAML.
         self.config.write_text(json.dumps(config, indent=1))
 
-    def start(self):
+    def start(self, command="start"):
         self.killed = False
         environment = dict(os.environ, RUST_BACKTRACE="1")
         environment.setdefault("RUST_LOG", "info")
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
-                [binary(), "start", "--config", str(self.config)],
+                [binary(), command, "--config", str(self.config)],
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env=environment,

@@ -111,3 +111,9 @@ def test_go_sdk_resumes_when_its_node_dies(program, own_cluster):
         first.process.wait()
         first.start()
         own_cluster.wait(first.healthy, 20, "the killed node is back")
+
+
+@pytest.mark.parametrize("standby", ["standby", pytest.param("none", marks=pytest.mark.long)])
+def test_go_recorder_keeps_its_ssrcs_or_reconnects_in_full(program, standby):
+    with Cluster.running(colocate=False, settings={"rtc": {"standby_candidate": standby != "none"}}) as cluster:
+        run(program, cluster, f"^TestRecorderNodeDies$/^{standby}$", 120)

@@ -106,6 +106,14 @@ class Harness:
     def drain(self, index):
         self.cluster.admin("drain-node", str(self.nodes[index].number))
 
+    def remove_region(self, index, through):
+        name = self.nodes[index].region
+        for command in "fail-region", "remove-region":
+            self.cluster.wait(lambda: [self.cluster.admin(command, name, node=through + 1)], 30, command)
+        for node in self.nodes:
+            listed = lambda: [one["name"] for one in self.cluster.admin("regions", node=node.number)["regions"]]
+            self.cluster.wait(lambda: node.killed or name not in listed(), 10, "the region is removed")
+
     def freeze(self, index):
         self.frozen = self.nodes[index].process
         self.frozen.send_signal(signal.SIGSTOP)
@@ -252,3 +260,33 @@ def test_scenario(program, redis, tmp_path, name, bus):
             for node in cluster.nodes:
                 node.kill()
         assert not files_with(cluster.folder, MARKER), "a file holds a credential in plain text"
+
+
+@pytest.mark.long
+def test_single_node_without_a_secret_keeps_its_trunks_through_a_restart_and_a_restore():
+    asyncio.run(restart_and_restore_a_single_node())
+
+
+async def restart_and_restore_a_single_node():
+    cluster = Cluster(nodes=1)
+    node = cluster.node(1)
+    node.write_config([], {})
+    config = json.loads(node.config.read_text())
+    del config["cluster"]["secret"]
+    node.config.write_text(json.dumps(config))
+    arguments = [str(cluster.folder / "backup"), "--config", str(node.config)]
+    trunk = api.SIPInboundTrunkInfo(auth_username="u", auth_password=MARKER)
+    for step in "create", "restart", "restore":
+        if step == "restore":
+            cluster.cli("cluster", "restore", *arguments)
+        node.start("single")
+        try:
+            cluster.wait(node.healthy, 20, step)
+            async with server_api(cluster.url(1)) as server:
+                if step == "create":
+                    trunk = await server.sip.create_inbound_trunk(api.CreateSIPInboundTrunkRequest(trunk=trunk))
+                    cluster.cli("cluster", "backup", *arguments)
+                assert list((await server.sip.list_inbound_trunk(api.ListSIPInboundTrunkRequest())).items) == [trunk]
+        finally:
+            node.kill()
+    cluster.check_logs()

@@ -169,6 +169,7 @@ impl Engine {
         if *state.awaits_credit.get_or_insert(now) + CREDIT_TIMEOUT <= now
             && !state.is_starved
             && is_low
+            && !peer.negotiation.quirks().needs_stable_ssrcs
         {
             tracing::info!(
                 peer = id.0,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::encoding::{decode_snapshot, encode_snapshot};
-use crate::fixture::services::{configure, queued};
+use crate::fixture::services::{configure, queued, webhook};
 use crate::limit::OPERATION_MS;
 use crate::operation::{AutoEgress, Operation, OperationCommand, OperationKind, Stage};
 use crate::room::RoomSetup;
@@ -33,7 +33,7 @@ fn events(kind: OperationKind, reports: &[(Stage, [i64; 2])]) -> String {
 }
 
 #[test]
-fn repeated_and_late_egress_reports_send_no_event_but_a_late_result_does() {
+fn only_a_newer_report_changes_an_egress_and_a_result_is_final() {
     use Stage::*;
     let reports = [
         (Starting, 1),
@@ -42,6 +42,7 @@ fn repeated_and_late_egress_reports_send_no_event_but_a_late_result_does() {
         (Active, 3),
         (Starting, 2),
         (Abandoned, 3),
+        (Active, 3),
         (Ending, 4),
         (Ended, 5),
         (Ended, 5),
@@ -52,7 +53,7 @@ fn repeated_and_late_egress_reports_send_no_event_but_a_late_result_does() {
             OperationKind::Egress,
             &reports.map(|(stage, at)| (stage, [1, at]))
         ),
-        "egress_started egress_updated egress_ended egress_ended"
+        "egress_started egress_updated egress_ended egress_updated egress_ended"
     );
 }
 
@@ -139,4 +140,46 @@ fn automatic_egress_starts_once_per_new_room_publisher_and_track() {
         replica.done(command);
         assert_eq!(replica.state.open_operations().len(), count);
     }
+}
+
+#[test]
+fn publisher_that_returns_is_recorded_again() {
+    let egress = AutoEgress {
+        reseals: 0,
+        sealed: Default::default(),
+        records_room: false,
+        records_participants: true,
+        records_tracks: false,
+    };
+    let mut replica = Replica::new();
+    for sid in ["PA_1", "PA_2"] {
+        let join = crate::command::Join {
+            sid: sid.into(),
+            ..join_of("r", "a", 1)
+        };
+        replica.done(Command::Join(join.into()).with_setup(RoomSetup {
+            egress: Some(egress.clone().into()),
+            ..RoomSetup::default()
+        }));
+        replica.done(Command::PublishTrack {
+            room: "r".into(),
+            identity: "a".into(),
+            sid: sid.into(),
+            track: track("TR_1", Source::Camera, true).into(),
+        });
+    }
+    assert_eq!(replica.state.open_operations().len(), 2);
+}
+
+#[test]
+fn webhook_of_a_room_gets_the_result_that_follows_the_rooms_end() {
+    let mut replica = Replica::new();
+    replica.done(join("r", "a", 1).with_setup(RoomSetup {
+        webhooks: [webhook("own")].into(),
+        ..RoomSetup::default()
+    }));
+    replica.done(report(OperationKind::Egress, Stage::Starting, [1, 1]).into());
+    replica.done(Command::DeleteRoom { room: "r".into() });
+    replica.done(report(OperationKind::Egress, Stage::Ended, [1, 2]).into());
+    assert!(queued(&replica.state, "own").ends_with("room_finished egress_ended"));
 }

@@ -89,11 +89,13 @@ fn request(context: Context<'_>, pending: &Operation) -> Result<Request, ApiErro
             room_name,
             ..egress.room.unwrap_or_default()
         }),
-        Recorded::Participant(identity) => Request::Participant(proto::ParticipantEgressRequest {
-            room_name,
-            identity: identity.to_string(),
-            ..participant_outputs(egress.participant.unwrap_or_default())
-        }),
+        Recorded::Participant(identity, _) => {
+            Request::Participant(proto::ParticipantEgressRequest {
+                room_name,
+                identity: identity.to_string(),
+                ..participant_outputs(egress.participant.unwrap_or_default())
+            })
+        }
         Recorded::Track(sid) => Request::Track(proto::TrackEgressRequest {
             room_name,
             track_id: sid.to_string(),

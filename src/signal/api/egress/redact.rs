@@ -39,6 +39,16 @@ fn redact_field(message: &str, field: &str, value: &mut Value) {
             ("StreamOutput", "urls")
             | ("StreamInfo" | "ProxyConfig", "url")
             | (_, "websocket_url") => *text = url(text),
+            (_, "error") => {
+                let redact = |word: &str| {
+                    if word.contains("://") {
+                        url(word)
+                    } else {
+                        word.to_owned()
+                    }
+                };
+                *text = Vec::from_iter(text.split(' ').map(redact)).join(" ");
+            }
             _ => {}
         },
         _ => {}
@@ -64,6 +74,8 @@ pub(in crate::api) fn url(text: &str) -> String {
         }
         (_, Some((path, query))) => {
             let pairs = query.split('&').map(|pair| match pair.split_once('=') {
+                // It tells the outputs to one SRT server apart.
+                Some(("streamid", key)) => format!("streamid={}", abbreviate(key)),
                 Some((name, value)) if !value.is_empty() => format!("{name}={{...}}"),
                 _ => pair.to_owned(),
             });
@@ -106,6 +118,10 @@ mod tests {
             ),
             ("twitch://ab", "twitch://{...}"),
             (
+                "srt://tv.test:1?streamid=show-2",
+                "srt://tv.test:1?streamid={sh...-2}",
+            ),
+            (
                 "srt://tv.test:1?passphrase=abc&x",
                 "srt://tv.test:1?passphrase={...}&x",
             ),
@@ -117,6 +133,18 @@ mod tests {
             assert_eq!(url(given), redacted);
             assert_eq!(url(redacted), redacted);
         }
+    }
+
+    #[test]
+    fn error_loses_the_credentials_of_its_urls() {
+        let failed = EgressInfo {
+            error: "rtmp://tv.test/live/abcdefghxyz is down".to_owned(),
+            ..EgressInfo::default()
+        };
+        assert_eq!(
+            egress(&failed).error,
+            "rtmp://tv.test/live/{abc...xyz} is down"
+        );
     }
 
     #[test]

@@ -9,6 +9,7 @@ use flotilla_model::catalog::{CatalogCommand, EntryKind};
 use flotilla_model::id::{EntryId, Region};
 use flotilla_model::operation::{Operation, OperationKind, Stage};
 use livekit_protocol as proto;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 use proto::ingress_state::Status;
 
@@ -22,6 +23,8 @@ use crate::psrpc::{Address, rpc};
 pub(super) const WORKER: &str = "ingress";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const END_TIMEOUT: Duration = Duration::from_secs(3);
+/// What the server escapes in a URL, besides all that is not ASCII. LiveKit's does so too.
+const NOT_IN_URLS: &AsciiSet = &CONTROLS.add(b' ');
 const URL_BYTES_MAX: usize = 16 << 10;
 
 /// Handles `CreateIngress` for a URL. The ingress exists only once a worker has taken it.
@@ -54,6 +57,7 @@ pub(super) fn pull(
         info.enabled != Some(false),
         "an ingress with URL input cannot be disabled",
     )?;
+    info.url = utf8_percent_encode(&info.url, NOT_IN_URLS).to_string();
     info.state = Some(Default::default());
     let key = EntryKind::Ingress.key(info.ingress_id.as_str().into());
     let record = attempt::record(request, "RQ_", &info.room_name.as_str().into());

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use flotilla_model::id::fnv1a;
 use livekit_protocol::{ListUpdate, SipMediaConfig};
 
 use crate::api::{ApiError, ensure};
@@ -24,6 +25,18 @@ fn normalize(number: &str) -> String {
     } else {
         number.to_owned()
     }
+}
+
+/// Returns the hashes of each list's items, which are equal for equal numbers.
+pub(super) fn index(lists: &[&[String]]) -> Vec<BTreeSet<u64>> {
+    lists
+        .iter()
+        .map(|list| {
+            list.iter()
+                .map(|item| fnv1a(normalize(item).as_bytes()))
+                .collect()
+        })
+        .collect()
 }
 
 /// Whether two lists have a number or another text in common.

@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
+use std::slice;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use livekit_protocol as proto;
@@ -12,7 +13,7 @@ use tracing::{info, warn};
 
 use super::field::{merge_media, selects};
 use super::record::{Record, pin, target};
-use super::{InboundTrunk, Rule, all};
+use super::{InboundTrunk, Rule, candidates, open};
 use crate::api::step::{Context, Step, Steps};
 use crate::id_source::IdSource;
 use crate::psrpc::rpc::{
@@ -145,8 +146,18 @@ fn first_mismatch<const N: usize>(checks: [(Field, bool); N]) -> Option<Field> {
         .map(|(field, _)| field)
 }
 
-/// Says on which field each record has failed, nearest first.
-fn explain<T: Record>(records: &[T], mismatch: impl Fn(&T) -> Option<Field>) -> String {
+/// Says on which field the candidates and a few other records have failed, nearest first.
+fn explain<T: Record>(
+    context: Context<'_>,
+    mut records: Vec<T>,
+    mismatch: impl Fn(&T) -> Option<Field>,
+) -> String {
+    for value in context.state.values_of(T::KIND).take(MISMATCHES_MAX) {
+        let other = open::<T>(context, value)
+            .ok()
+            .filter(|other| records.iter().all(|one| one.id() != other.id()));
+        records.extend(other);
+    }
     if records.is_empty() {
         return "none exists".to_owned();
     }
@@ -181,8 +192,12 @@ pub(in crate::api) fn authenticate(
         remote_host: request.from_host,
         local: request.to,
     };
-    let trunk = Invite::new(request.call, older, request.src_address)
-        .trunk(&all(context)?)
+    let invite = Invite::new(request.call, older, request.src_address);
+    let trunk = invite
+        .trunk(&candidates(
+            context,
+            [slice::from_ref(&invite.parties.local), &[]],
+        )?)
         .cloned();
     let response = trunk.map(|trunk| rpc::GetSipTrunkAuthenticationResponse {
         provider_info: Some(proto::ProviderInfo {
@@ -216,7 +231,7 @@ pub(in crate::api) fn dispatch(
     let call = &invite.parties;
     // Only the trunk whose password the worker has checked may take the call.
     let trunks = if request.sip_trunk_id.is_empty() {
-        all(context)?
+        candidates(context, [slice::from_ref(&call.local), &[]])?
     } else {
         Vec::from_iter(super::find(context, &request.sip_trunk_id).ok())
     };
@@ -246,7 +261,10 @@ pub(in crate::api) fn dispatch(
             ),
         ])
     };
-    let rules = all(context)?;
+    let rules = candidates(
+        context,
+        [&call.local, &trunk.sip_trunk_id].map(slice::from_ref),
+    )?;
     let mut response = DispatchResponse {
         sip_trunk_id: trunk.sip_trunk_id.clone(),
         ..Default::default()
@@ -257,8 +275,8 @@ pub(in crate::api) fn dispatch(
         .min_by_key(|rule| precedence(rule))
         .cloned()
     else {
-        let trunks = explain(&trunks, |one| invite.trunk_mismatch(one));
-        let rules = explain(&rules, mismatch);
+        let trunks = explain(context, trunks, |one| invite.trunk_mismatch(one));
+        let rules = explain(context, rules, mismatch);
         warn!(
             call = call.call_id,
             called = call.local,

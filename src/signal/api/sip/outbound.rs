@@ -47,7 +47,9 @@ pub(super) fn dial(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call,
     } else {
         DIAL_TIMEOUT
     };
-    request.steps(Scope::Room(room.clone()), Some(timeout), move |context| {
+    // The room may come to be in another region, or close.
+    let attempt = record.as_ref().map(|record| record.id.clone());
+    let call = request.steps(Scope::Room(room.clone()), Some(timeout), move |context| {
         let trunk = trunk_of(context, &body)?;
         let parties = Parties {
             call_id: call_id.clone(),
@@ -75,7 +77,8 @@ pub(super) fn dial(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call,
                 sip_call_id: call_id,
             })
         })
-    })
+    })?;
+    Ok(call.following(attempt))
 }
 
 fn check_call(body: &proto::CreateSipParticipantRequest) -> Result<(), ApiError> {

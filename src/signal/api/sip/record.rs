@@ -8,7 +8,7 @@ use super::field::{
     check_headers, check_host, check_mappings, check_media, compete, update, update_list,
     update_media,
 };
-use super::{InboundTrunk, OutboundTrunk, Rule, all};
+use super::{InboundTrunk, OutboundTrunk, Rule, candidates};
 use crate::api::step::Context;
 use crate::api::{ApiError, ensure, invalid};
 use crate::json::Described;
@@ -23,6 +23,8 @@ pub(super) trait Record: Described + 'static {
     fn id(&self) -> &str;
     fn set_id(&mut self, id: String);
     fn name(&self) -> &str;
+    /// Returns the called numbers and the trunks that the record is for. An empty list stands for all.
+    fn filters(&self) -> [&[String]; 2];
     fn apply(self, action: Self::Action) -> Result<Self, ApiError>;
     /// Returns `invalid_argument` for a bad field, or for a conflict with a stored record.
     fn check(&self, context: Context<'_>) -> Result<(), ApiError>;
@@ -35,7 +37,7 @@ fn check_conflicts<T: Record>(
     fields: &str,
     conflicts: impl Fn(&T) -> bool,
 ) -> Result<(), ApiError> {
-    match all::<T>(context)?
+    match candidates::<T>(context, record.filters())?
         .iter()
         .find(|other| other.id() != record.id() && conflicts(other))
     {
@@ -64,6 +66,10 @@ impl Record for InboundTrunk {
 
     fn name(&self) -> &str {
         &self.name
+    }
+
+    fn filters(&self) -> [&[String]; 2] {
+        [&self.numbers, &[]]
     }
 
     fn apply(mut self, action: Self::Action) -> Result<Self, ApiError> {
@@ -128,6 +134,10 @@ impl Record for OutboundTrunk {
         &self.name
     }
 
+    fn filters(&self) -> [&[String]; 2] {
+        [&self.numbers, &[]]
+    }
+
     fn apply(mut self, action: Self::Action) -> Result<Self, ApiError> {
         let given = match action {
             Self::Action::Replace(whole) => return Ok(whole),
@@ -185,6 +195,10 @@ impl Record for Rule {
 
     fn name(&self) -> &str {
         &self.name
+    }
+
+    fn filters(&self) -> [&[String]; 2] {
+        [&self.numbers, &self.trunk_ids]
     }
 
     fn apply(mut self, action: Self::Action) -> Result<Self, ApiError> {

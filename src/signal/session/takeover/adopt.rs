@@ -182,10 +182,10 @@ impl Session {
         (self.core.kind.is_logged() && live.me.client.can_be_taken_over()).then_some(&live.me)
     }
 
-    /// Whether the client follows a nomination by its standby.
+    /// Whether a standby continues the client's streams if this node is lost.
     #[must_use]
-    pub const fn takes_standby_candidate(&self) -> bool {
-        self.core.quirks.standby_candidate.is_some()
+    pub const fn is_restored_by_standby(&self) -> bool {
+        self.core.quirks.standby_candidate.is_some() || self.core.quirks.needs_stable_ssrcs
     }
 
     /// Returns whether [`Self::snapshot`] changed since the last call.
@@ -384,6 +384,10 @@ impl Adoption {
                 }
             }
             Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
+            // After a full reconnect, the client subscribes to its tracks again.
+            Input::Claimed(claimed) if core.quirks.needs_stable_ssrcs && !claimed.keeps_ssrcs => {
+                return Ok(leave::force_reconnect(core, LeaveReason::StateMismatch));
+            }
             Input::Claimed(claimed) => return self.go_live(core, now, *claimed),
             _ => {}
         }

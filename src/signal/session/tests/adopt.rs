@@ -501,8 +501,7 @@ fn track_settings_survive_a_takeover() {
     world.run();
     let claimed = Claimed {
         snapshot: Some(kept.clone()),
-        last_sequence: 0,
-        acknowledged: 0,
+        ..Claimed::default()
     };
     world.input(next, Input::Claimed(Box::new(claimed)));
     world.send_request(next, ClientMessage::SyncState(sync_state(&[])));

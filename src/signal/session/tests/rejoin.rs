@@ -124,6 +124,7 @@ fn reconnect_response_does_not_acknowledge_data_sequence_numbers_from_before_a_r
             snapshot: None,
             last_sequence: 7,
             acknowledged,
+            keeps_ssrcs: false,
         })),
     );
     let answer = &world.clients[next].replies[0];
@@ -136,11 +137,7 @@ fn session_resume_on_a_new_home_completes_even_if_the_previous_home_crashes_midw
     let next = world.begin_adopt("alice", parameters(true));
     world.command(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed));
     assert!(alice(&world).presence.awaits_client);
-    let claimed = Claimed {
-        snapshot: None,
-        last_sequence: 0,
-        acknowledged: 0,
-    };
+    let claimed = Claimed::default();
     world.input(next, Input::Claimed(Box::new(claimed)));
     assert!(!alice(&world).presence.awaits_client);
 }

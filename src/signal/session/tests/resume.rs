@@ -393,8 +393,7 @@ fn resume_on_any_node_repeats_only_a_mute_that_the_client_has_not_confirmed() {
         if is_takeover {
             let claimed = crate::session::Claimed {
                 snapshot: world.clients[alice].session.snapshot(),
-                last_sequence: 0,
-                acknowledged: 0,
+                ..Default::default()
             };
             alice = world.begin_adopt("alice", parameters(true));
             world.run();

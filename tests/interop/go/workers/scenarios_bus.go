@@ -236,4 +236,13 @@ func init() {
 	scenarios["sentinel_planned_failover"] = func() {
 		survivesFailover(func(sentinel *redis.SentinelClient) { check(sentinel.Failover(background, "bus").Err()) })
 	}
+
+	// go-redis works with both of these settings.
+	scenarios["redis_restricted_user"] = func() {
+		admin := logIn(0)
+		admin.command("+OK", "ACL", "SETUSER", "default", "-pubsub", "nopass")
+		admin.command(":", "CLIENT", "KILL", "USER", "default")
+		pause(1)
+		newFleet().expectServed()
+	}
 }

@@ -164,6 +164,7 @@ func init() {
 			return info.at("ingress_id")
 		}
 		recorder, encoder := newEgress(), newIngress()
+		returningJob := startEgress("Web", webPage)
 		lostJob, lostStream := startEgress("Web", webPage), stream(encoder, "a")
 		recorder.full.Store(true)
 		newEgress()
@@ -177,6 +178,9 @@ func init() {
 		ingressState(lostStream).becomes(`{"status":"ENDPOINT_ERROR","error":"~."}`)
 		recorder.finish(lostJob)
 		egressReaches(lostJob, "COMPLETE").is(completed).is(`{"error":null}`)
+		egressReaches(returningJob, "FAILED")
+		recorder.unlisted.Store(false)
+		egressReaches(returningJob, "ACTIVE").is(`{"error":null}`)
 		pause(10)
 		egressReaches(job, "ACTIVE")
 		ingressState(liveStream)().is(`{"status":"ENDPOINT_PUBLISHING"}`)

@@ -5,6 +5,8 @@ package main
 import (
 	"fmt"
 	"strings"
+
+	lk "github.com/livekit/protocol/livekit"
 )
 
 func listedEverywhere(id doc, status string) {
@@ -144,5 +146,41 @@ func init() {
 			on(n).poll("SIP.ListSIPOutboundTrunk", `{}`).becomes(`{"items":[{}]}`)
 		}
 		expectUnavailable(trunk, "no .* worker is connected")
+	}
+
+	// The worker creates the room in a region that has no record of the request.
+	scenarios["regions_repeats_without_room"] = func() {
+		third := 3 - ask("backup_region", 0).number()
+		use(third)
+		w := newFleet(third)
+		w.phone.refusal.Store(&lk.SIPStatus{Code: 603})
+		for _, n := range []int{0, 0, 1, 2} {
+			on(n).withID("a").try("SIP.CreateSIPParticipant", dialRequest, w.trunk, "r").is(`{"meta":{"sip_status_code":"603"}}`)
+			on(n).withID("b").api("Egress.StartWebEgress", webPage)
+			pause(1)
+		}
+		w.phone.got("CreateSIPParticipant").settles(`[{}]`)
+		hooks.got("egress_started")().is(`[{}]`)
+	}
+
+	scenarios["regions_one_free_worker"] = func() {
+		workers := []*egressWorker{newEgress(0), newEgress(1), newEgress(2)}
+		for _, free := range []int{1, 2, 1, 2} {
+			for n, w := range workers {
+				w.full.Store(n != free)
+			}
+			on(0).api("Egress.StartWebEgress", webPage)
+		}
+	}
+
+	scenarios["regions_removed"] = func() {
+		backup := ask("backup_region", 0).number()
+		use(3 - backup)
+		newEgress(3 - backup)
+		id := on(0).api("Egress.StartWebEgress", webPage).at("egress_id")
+		egressReaches(id, "ACTIVE")
+		killNodes(0)
+		ask("remove_region", 0, backup)
+		stopEgress(id)
 	}
 }
