@@ -186,7 +186,8 @@ impl IceAgent {
         if let Some(ufrag) = &path.client_ufrag {
             self.set_remote(now, ufrag, path.client_pwd.as_deref().unwrap_or_default());
         }
-        if path.local().is_none() {
+        // Without checks, the consent that the client gave its previous home runs out here.
+        if path.local().is_none() || self.checks.is_none() {
             self.handle_valid_check(now, client, true, 0);
         } else if let Some(checks) = &mut self.checks {
             checks.handle_request(now, client, Role::Controlled, false);

@@ -117,3 +117,6 @@ def test_go_sdk_resumes_when_its_node_dies(program, own_cluster):
 def test_go_recorder_keeps_its_ssrcs_or_reconnects_in_full(program, standby):
     with Cluster.running(colocate=False, settings={"rtc": {"standby_candidate": standby != "none"}}) as cluster:
         run(program, cluster, f"^TestRecorderNodeDies$/^{standby}$", 120)
+        # The last node has no quorum, so its drain would wait.
+        for node in cluster.nodes:
+            node.kill()

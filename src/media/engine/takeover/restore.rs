@@ -71,7 +71,7 @@ impl Engine {
             .path
             .streams
             .iter()
-            .filter(|stream| stream.needs_new_ssrcs())
+            .filter(|stream| stream.needs_new_ssrcs() && !quirks.needs_stable_ssrcs)
         {
             peer.negotiation.renew_ssrcs(now, &stream.track);
         }
