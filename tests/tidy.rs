@@ -65,6 +65,12 @@ const LAYERS: &[Layer] = &[
         pure: true,
     },
     Layer {
+        folder: "src/record",
+        ours: &["flotilla-media"],
+        external: External::Not(&["tokio", "object_store", "prost"]),
+        pure: true,
+    },
+    Layer {
         folder: "storage",
         ours: &[],
         external: External::Not(&["tonic", "axum", "webrtc", "prost"]),
@@ -108,6 +114,7 @@ const LAYERS: &[Layer] = &[
             "flotilla-control",
             "flotilla-signal",
             "flotilla-media",
+            "flotilla-record",
             "flotilla-raft",
             "flotilla-storage",
         ],
@@ -257,6 +264,7 @@ fn every_file_has_a_module_header_and_at_most_900_lines() {
         "src/control",
         "src/signal",
         "src/media",
+        "src/record",
         "src/net",
         "src/config",
         "src/node",

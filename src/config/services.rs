@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use flotilla_model::limit;
 use flotilla_model::webhook::Webhook;
 use flotilla_net::network::Network;
-use flotilla_signal::config::{IngressConfig, RoomTemplate};
+use flotilla_signal::config::{IngressConfig, RecordingConfig, RoomTemplate};
 use flotilla_signal::token::RoomConfigClaim;
 use flotilla_signal::token::{FilterParams, WebhookConfig};
 use http::Uri;
@@ -24,6 +24,8 @@ pub struct Services {
     pub webhooks: Webhooks,
     /// Settings of the Ingress API.
     pub ingress: IngressConfig,
+    /// What the nodes record themselves.
+    pub recording: RecordingConfig,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Whether clients may publish data tracks.
@@ -69,6 +71,7 @@ pub(crate) struct ServicesFile {
     webhook: Webhooks,
     room: RoomSection,
     limit: LimitSection,
+    recording: RecordingSection,
     ingress: IngressConfig,
 }
 
@@ -88,6 +91,31 @@ struct RoomSection {
 #[serde(default)]
 struct LimitSection {
     agent_signal_message_size_limit: Option<usize>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct RecordingSection {
+    workers_only: bool,
+    directory: Option<std::path::PathBuf>,
+    max_per_node: Option<usize>,
+    store_timeout: Option<crate::value::Period>,
+}
+
+impl RecordingSection {
+    fn resolve(self) -> Result<RecordingConfig, ConfigError> {
+        let defaults = RecordingConfig::default();
+        let directory = self.directory.map(std::path::absolute).transpose();
+        Ok(RecordingConfig {
+            workers_only: self.workers_only,
+            directory: directory
+                .map_err(|why| ConfigError::value("recording.directory", why.to_string()))?,
+            max_per_node: self.max_per_node.unwrap_or(defaults.max_per_node),
+            store_timeout: self
+                .store_timeout
+                .map_or(defaults.store_timeout, |period| period.0),
+        })
+    }
 }
 
 impl Services {
@@ -157,6 +185,7 @@ impl Services {
         Ok(Self {
             webhooks,
             ingress: file.ingress,
+            recording: file.recording.resolve()?,
             room_presets,
             data_tracks: file.enable_data_tracks.unwrap_or(true),
             revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,

@@ -75,7 +75,8 @@ impl Orphans {
         let mut due = Vec::new();
         for room in state.rooms_at(self.node) {
             for participant in room.participants.at(self.node) {
-                if has_session(&room.name, &participant.sid) {
+                if has_session(&room.name, &participant.sid) || state.is_node_recorder(participant)
+                {
                     continue;
                 }
                 let key = (room.name.clone(), participant.sid.clone());

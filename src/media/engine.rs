@@ -11,6 +11,7 @@ mod addresses;
 mod commands;
 mod output;
 pub(crate) mod peer;
+mod recorders;
 mod schedule;
 mod takeover;
 mod tracks;
@@ -54,6 +55,8 @@ use addresses::Addresses;
 use output::Batch;
 pub use output::Output;
 use peer::Peer;
+pub use recorders::RecordedStream;
+use recorders::Recorders;
 use schedule::Schedule;
 use takeover::proxy::ProxyTable;
 use tracks::Tracks;
@@ -198,6 +201,7 @@ pub struct Engine {
     schedule: Schedule,
     tracks: Tracks,
     pub(crate) router: Router,
+    recorders: Recorders,
     pub(crate) transmits: TransmitQueue,
     batch: Batch,
     /// Whether the current round of polls has run the timers.
@@ -244,6 +248,7 @@ impl Engine {
             schedule: Schedule::default(),
             tracks: Tracks::default(),
             router,
+            recorders: Recorders::default(),
             transmits: TransmitQueue::new(config.transmits_max),
             batch: Batch::None,
             has_run_timers: false,
@@ -267,7 +272,8 @@ impl Engine {
         let from = from.into();
         let outcome = match classify(bytes) {
             Class::Relay if matches!(from.kind, PathKind::Udp(_)) => {
-                let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+                let mut wire =
+                    PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
                 // Ignore the error, because the router has already counted the discarded packet.
                 let _ = self
                     .router
@@ -400,7 +406,7 @@ impl Engine {
             .handle_timeout(now, &mut self.rng, &mut self.transmits);
         self.drop_stale_entries();
         if self.router.deadline().is_some_and(|at| at <= now) {
-            let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+            let mut wire = PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
             self.router.handle_timeout(now, &mut wire);
         }
     }
@@ -492,7 +498,7 @@ impl Engine {
         if receiver.take_roc_changed() {
             self.checkpoint_soon(now, id);
         }
-        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+        let mut wire = PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
         let _ = self
             .router
             .handle_rtp(now, id, &mut bytes[..len], &mut wire);
@@ -515,7 +521,7 @@ impl Engine {
         if peer.feedback.try_take(now, cost).is_err() {
             return Err(Discard::LimitReached);
         }
-        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+        let mut wire = PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
         let _ = self
             .router
             .handle_rtcp(now, arrived, id, &bytes[..len], &mut wire);

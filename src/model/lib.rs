@@ -63,6 +63,7 @@ pub mod participant;
 pub mod participants;
 pub mod permission;
 pub mod rate;
+pub mod recording;
 pub mod region;
 pub mod request;
 pub mod room;

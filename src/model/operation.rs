@@ -13,6 +13,7 @@ use crate::id::{
     EntryId, Identity, ParticipantSid, Region, RoomName, RoomSid, TrackSid, UnixMillis,
 };
 use crate::limit::{OPERATION_MS, WORKER_REQUEST_MS};
+use crate::recording::Recording;
 use crate::region::Regions;
 use crate::sealed::Sealed;
 use crate::webhook::Webhook;
@@ -135,6 +136,9 @@ pub struct Operation {
     /// Receivers of its events, besides those of the nodes. The state machine adds the room's, which may close first.
     #[cbor(n(9), tag(17))]
     pub webhooks: BTreeSet<Webhook>,
+    /// Set while nodes, and no worker, produce this egress.
+    #[cbor(n(10), tag(17))]
+    pub recording: Option<Box<Recording>>,
 }
 
 impl Operation {
@@ -152,6 +156,7 @@ impl Operation {
             written_at: UnixMillis(0),
             info: Vec::new(),
             webhooks: BTreeSet::new(),
+            recording: None,
         }
     }
 

@@ -36,11 +36,13 @@ pub fn wants(subscriber: &Participant, publisher: &Participant, track: &Track) -
             .unwrap_or(subscriber.subscriptions.auto)
 }
 
-/// Whether the permissions of both subscriber and publisher allow a subscription to `track`.
+/// Whether the permissions of both subscriber and publisher allow a subscription to `track`. As in LiveKit, a
+/// publisher cannot exclude a recorder.
 #[must_use]
 pub fn may_subscribe(subscriber: &Participant, publisher: &Participant, track: &TrackSid) -> bool {
     let allowed = &publisher.subscription_permission;
-    subscriber.permission.can_subscribe && allowed.allows(&subscriber.identity, track)
+    subscriber.permission.can_subscribe
+        && (subscriber.is_recorder() || allowed.allows(&subscriber.identity, track))
 }
 
 /// Computes a room's routes: each track is relayed once to every other node that has a subscriber.

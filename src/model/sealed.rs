@@ -30,6 +30,9 @@ pub enum Container {
     /// A room with automatic egress.
     #[cbor(n(1), tag(17))]
     Room(#[cbor(n(0), tag(17))] RoomName),
+    /// A recording.
+    #[cbor(n(2), tag(17))]
+    Operation(#[cbor(n(0), tag(17))] crate::id::EntryId),
 }
 
 /// Replaces a sealed value by the same content under another key.

@@ -25,11 +25,13 @@ use tracing::{error, info, warn};
 use crate::api::admin;
 use crate::api::listeners::tls::Certificates;
 use crate::bus::{Bus, Redis, Runner};
+use crate::connector::AddressPolicy;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::Body;
 use crate::mesh::proto::BootstrapRequest;
 use crate::mesh::{Mesh, enroll};
+use crate::record::Recordings;
 use crate::regions;
 use crate::secret::Secrets;
 use crate::shard::Shards;
@@ -117,6 +119,7 @@ pub struct Node {
     hub: Hub,
     forwarding: crate::api::Forwarding,
     shards: Arc<Shards>,
+    recordings: Arc<Recordings>,
     tasks: JoinSet<anyhow::Result<()>>,
     /// The runtime of the sessions. It is dropped after the other components.
     _clients: ClientRuntime,
@@ -216,6 +219,17 @@ impl Node {
             &clients,
             &mut tasks,
         );
+        let stores = AddressPolicy::new(
+            start.config.services.webhooks.for_rooms(),
+            &start.addresses.candidates,
+        );
+        let recordings = Recordings::new(
+            runner.clone(),
+            &region.sessions.shards,
+            stores,
+            start.metrics.clone(),
+        );
+        clients.spawn(&mut tasks, recordings.clone().run());
         let api = Api {
             runner: &runner,
             start: &start,
@@ -260,6 +274,7 @@ impl Node {
             forwarding: member.forwarding,
             shards: region.sessions.shards.clone(),
             tasks,
+            recordings,
             _clients: clients,
             keys,
             candidates: addresses.candidates,

@@ -45,6 +45,7 @@ mod connections;
 mod fenced;
 mod pace;
 pub mod paths;
+pub mod recorders;
 mod relay_health;
 mod reports;
 pub mod turn;
@@ -85,6 +86,8 @@ pub enum ShardCommand {
     HasUfrag(String, oneshot::Sender<bool>),
     /// Queries whether the client of a reserved publisher connection reaches this shard as its standby.
     HasStandbyPath(SessionKey, oneshot::Sender<bool>),
+    /// Sets what a recorder gets.
+    Record(Box<recorders::Subscriptions>),
     /// Unregisters a session and closes its peer connections.
     Detach(SessionKey),
     /// Closes a session's peer connections and starts forwarding the client's packets to the new
@@ -280,6 +283,7 @@ impl Shards {
                 commands: commands_out,
                 events: events.clone(),
                 sessions: HashMap::new(),
+                recorders: HashMap::new(),
                 config,
                 metrics: metrics.clone(),
                 exported: Exported::default(),
@@ -378,6 +382,7 @@ struct Shard {
     commands: mpsc::Receiver<ShardCommand>,
     events: mpsc::Sender<ShardEvent>,
     sessions: HashMap<SessionKey, (ParticipantSid, Inbox)>,
+    recorders: HashMap<flotilla_media::id::PeerId, recorders::PacketQueue>,
     config: EngineConfig,
     metrics: Arc<Metrics>,
     exported: Exported,
@@ -513,6 +518,7 @@ impl Shard {
                 Ok(ShardCommand::HasStandbyPath(session, answer)) => {
                     _ = answer.send(engine.has_standby_path(session.peer(Target::Publisher)))
                 }
+                Ok(ShardCommand::Record(given)) => self.set_recorder(now, engine, *given),
                 Ok(ShardCommand::Detach(session)) => {
                     self.sessions.remove(&session);
                     for peer in session.peers() {
@@ -712,6 +718,7 @@ impl Shard {
     }
 
     fn dispatch_events(&mut self, engine: &mut Engine) {
+        self.dispatch_recorded(engine);
         while let Some(event) = engine.poll_event() {
             match event {
                 Event::AudioLevels { levels } => self.offer(ShardEvent::AudioLevels(levels)),

@@ -140,6 +140,30 @@ pub struct FallbackConfig {
     pub tcp_rtt_max: Option<Duration>,
 }
 
+/// The `recording` section of the configuration.
+#[derive(Clone, Debug)]
+pub struct RecordingConfig {
+    /// Whether every egress goes to a worker.
+    pub workers_only: bool,
+    /// The absolute path of the folder for requests without a store.
+    pub directory: Option<std::path::PathBuf>,
+    /// Number of recordings with which a node is full.
+    pub max_per_node: usize,
+    /// How long a node repeats a failed request to a store.
+    pub store_timeout: Duration,
+}
+
+impl Default for RecordingConfig {
+    fn default() -> Self {
+        Self {
+            workers_only: false,
+            directory: None,
+            max_per_node: 50,
+            store_timeout: Duration::from_secs(1800),
+        }
+    }
+}
+
 /// The `ingress` section of the configuration. An empty URL is unset.
 #[derive(Clone, Debug, Default, serde::Deserialize)]
 #[serde(default)]
@@ -193,6 +217,8 @@ pub struct SessionConfig {
     pub ingress: IngressConfig,
     /// Whether LiveKit's workers can connect: the node has `worker_bus` or `redis`.
     pub has_bus: bool,
+    /// What the nodes record themselves.
+    pub recording: RecordingConfig,
     /// Seals credentials for the replicated state.
     pub cipher: Cipher,
     /// Whether participants may store data blobs.
@@ -263,6 +289,7 @@ impl SessionConfig {
             remote_unmute: false,
             ingress: IngressConfig::default(),
             has_bus: false,
+            recording: RecordingConfig::default(),
             cipher: Cipher::new([0; 32], []),
             data_blobs: false,
             data_tracks: true,

@@ -32,6 +32,8 @@ mod draw;
 mod engine_play;
 #[path = "targets/node.rs"]
 mod node;
+#[path = "targets/recording.rs"]
+mod recording;
 #[path = "targets/relay.rs"]
 mod relay;
 #[path = "targets/requests.rs"]
@@ -52,6 +54,7 @@ pub(crate) const TARGETS: &[Target] = &[
     ("signal_text", signal_text),
     ("psrpc", psrpc_payload),
     ("resp", resp_stream),
+    ("recording", recording::run),
     ("join_request", join_request),
     ("upgrade_query", upgrade_query),
     ("token", verify_token),

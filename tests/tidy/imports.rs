@@ -13,6 +13,7 @@ const NODE: &[&str] = &[
     "control",
     "session",
     "takeover",
+    "record",
     "bus",
     "executor",
     "audience",
@@ -29,6 +30,7 @@ const NODE: &[&str] = &[
     "receipt",
     "proposal",
     "secret",
+    "connector",
     "tls",
     "clock",
 ];

@@ -82,6 +82,30 @@ pub(super) const KEYS: &[Key] = &[
         "Permit `udp://` as the source of an ingress with URL input.",
     ),
     node(
+        "recording.directory",
+        "path",
+        "none",
+        "The folder for recordings without a store (recording.md). Set it on all nodes. Without it, workers get those requests.",
+    ),
+    node(
+        "recording.workers_only",
+        "true or false",
+        "false",
+        "Send every egress to LiveKit's egress worker.",
+    ),
+    node(
+        "recording.max_per_node",
+        "number",
+        "50",
+        "A node with this many recordings passes further ones to another node, or to a worker. Set it alike on all nodes.",
+    ),
+    node(
+        "recording.store_timeout",
+        "duration",
+        "30m",
+        "How long a node repeats a request to an object store that is down, before the egress fails.",
+    ),
+    node(
         "worker_bus.password",
         "text, at least 16 characters",
         "none",

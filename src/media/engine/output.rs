@@ -60,7 +60,7 @@ impl Engine {
             self.batch = Batch::None;
         }
         let has_media = self.router.pending() > 0;
-        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+        let mut wire = PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
         self.batch = match self.router.forward(now, &mut wire) {
             false => Batch::Forwarding,
             true if has_media => Batch::Forwarded,
@@ -126,7 +126,7 @@ impl Engine {
                 self.reschedule(id);
             }
         }
-        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+        let mut wire = PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
         self.router.tick_early(now, &mut wire);
     }
 }

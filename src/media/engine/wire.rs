@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use super::peer::Peer;
+use super::recorders::Recorders;
 use crate::command::PeerId;
 use crate::index::IdMap;
 use crate::path::Path;
@@ -17,21 +18,38 @@ const RTCP_LEN_MAX: usize = 1_200;
 /// Implements the router's [`Wire`] over the engine's peers and transmit queue.
 pub(crate) struct PeerWire<'a> {
     peers: &'a mut IdMap<PeerId, Box<Peer>>,
+    recorders: &'a mut Recorders,
     transmits: &'a mut TransmitQueue,
 }
 
 impl<'a> PeerWire<'a> {
     pub(crate) fn new(
         peers: &'a mut IdMap<PeerId, Box<Peer>>,
+        recorders: &'a mut Recorders,
         transmits: &'a mut TransmitQueue,
     ) -> Self {
-        Self { peers, transmits }
+        Self {
+            peers,
+            recorders,
+            transmits,
+        }
     }
 
-    /// Returns a peer's SRTP writer, or `None` if the peer is disconnected or suspended.
-    #[inline]
     fn srtp_writer(&mut self, peer: PeerId) -> Option<SrtpWriter<'_>> {
-        let peer = self.peers.get_mut(&peer)?;
+        SrtpWriter::new(self.peers.get_mut(&peer)?, self.transmits)
+    }
+}
+
+/// Where a subscriber's RTP packets go.
+enum Sink<'a> {
+    Connection(Option<SrtpWriter<'a>>),
+    Recorder(PeerId, &'a mut Recorders),
+}
+
+impl<'a> SrtpWriter<'a> {
+    /// Returns `None` if the peer is disconnected or suspended.
+    #[inline]
+    fn new(peer: &'a mut Peer, transmits: &'a mut TransmitQueue) -> Option<Self> {
         let to = peer.transport.destination()?;
         if peer.suspended {
             return None;
@@ -44,7 +62,7 @@ impl<'a> PeerWire<'a> {
                 0
             },
             sender: peer.transport.sender()?,
-            transmits: self.transmits,
+            transmits,
         })
     }
 }
@@ -88,11 +106,15 @@ impl SrtpWriter<'_> {
     }
 }
 
-impl RtpSink for Option<SrtpWriter<'_>> {
+impl RtpSink for Sink<'_> {
     #[inline]
     fn send(&mut self, write: impl FnOnce(&mut [u8]) -> usize) {
-        if let Some(srtp_writer) = self {
-            srtp_writer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::protect_rtp);
+        match self {
+            Self::Connection(Some(writer)) => {
+                writer.seal(RTP_OVERHEAD_MAX, write, SrtpSender::protect_rtp)
+            }
+            Self::Connection(None) => {}
+            Self::Recorder(peer, recorders) => recorders.send(*peer, write),
         }
     }
 }
@@ -119,12 +141,15 @@ impl Wire for PeerWire<'_> {
     }
 
     fn send_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {
-        self.srtp_writer(peer).send(write);
+        self.sink(peer).send(write);
     }
 
     #[inline]
     fn sink(&mut self, peer: PeerId) -> impl RtpSink {
-        self.srtp_writer(peer)
+        match self.peers.get_mut(&peer) {
+            Some(peer) => Sink::Connection(SrtpWriter::new(peer, self.transmits)),
+            None => Sink::Recorder(peer, self.recorders),
+        }
     }
 
     fn repeat_rtp(&mut self, peer: PeerId, write: impl FnOnce(&mut [u8]) -> usize) {

@@ -30,6 +30,8 @@ pub struct Peer {
     pub ssrc: u32,
     /// Whether the transport is connected.
     pub is_connected: bool,
+    /// Whether the peer is a recorder on this node, whose bandwidth has no limit.
+    pub is_recorder: bool,
     /// Maps inbound SSRCs to tracks and layers.
     pub demux: Demux,
     /// Packet arrival times for TWCC feedback, if negotiated.
@@ -73,6 +75,7 @@ impl Peer {
         Self {
             ssrc: rng.random_range(1..u32::MAX),
             is_connected: false,
+            is_recorder: false,
             demux: Demux::default(),
             arrivals: None,
             any_ssrc: 0,

@@ -461,6 +461,21 @@ impl Router {
         self.timers.run_soon();
     }
 
+    /// Like [`Self::peer_connected`], for a recorder on this node.
+    pub fn recorder_connected(&mut self, now: Instant, peer: PeerId) {
+        self.peer_connected(now, peer);
+        self.peers
+            .entry(peer)
+            .and_modify(|state| state.is_recorder = true);
+    }
+
+    /// Returns whether a peer has a subscription to a track.
+    pub fn is_subscribed(&self, peer: PeerId, track: &TrackSid) -> bool {
+        self.by_sid
+            .get(track)
+            .is_some_and(|key| self.tracks[*key].find_subscription(peer).is_ok())
+    }
+
     /// Restarts video for a client that has connected after a takeover.
     ///
     /// Requests key frames for the tracks that the client publishes or subscribes to. Also tells

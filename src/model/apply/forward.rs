@@ -25,6 +25,11 @@ impl State {
         destination: &CreateRoom,
     ) -> Result<Reply, Rejection> {
         let participant = Arc::clone(self.present(room, identity)?.1);
+        if self.is_node_recorder(&participant) {
+            return Err(Rejection::NotPermitted(
+                "a recorder stays in its room".to_owned(),
+            ));
+        }
         if !participant.has_signalling() {
             let text = "a WHIP or WHEP client cannot be moved";
             return Err(Rejection::NotPermitted(text.to_owned()));

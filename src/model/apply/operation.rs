@@ -111,7 +111,9 @@ impl State {
         let is_repeated = known.is_some_and(|known| {
             known.stage == given.stage
                 && match given.kind {
-                    OperationKind::Egress => given.stage == Stage::Starting,
+                    OperationKind::Egress => {
+                        given.stage == Stage::Starting || given.info == known.info
+                    }
                     _ => known.started_at_ns == given.started_at_ns,
                 }
         });
@@ -191,7 +193,7 @@ impl State {
         }
     }
 
-    fn store_operation(&mut self, operation: Arc<Operation>) {
+    pub(super) fn store_operation(&mut self, operation: Arc<Operation>) {
         let id = operation.id.clone();
         self.end_operation(&id);
         if self.operations().len() >= limit::OPERATIONS_MAX

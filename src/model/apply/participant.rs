@@ -147,6 +147,7 @@ impl State {
             edit.remove_track(identity, &track);
         }
         let may_subscribe = after.permission.can_subscribe;
+        let is_recorder = after.is_recorder();
         let participant = edit.participant(identity, |participant| {
             participant.name = after.name;
             participant.metadata = after.metadata;
@@ -165,7 +166,7 @@ impl State {
         if participant.featured_at > before.featured_at {
             edit.limit_featured();
         }
-        if before.permission.can_subscribe != may_subscribe {
+        if before.permission.can_subscribe != may_subscribe || before.is_recorder() != is_recorder {
             if may_subscribe {
                 edit.add_subscriber(&participant);
             } else {

@@ -19,8 +19,16 @@ impl State {
                 &room.services.egress.as_ref()?.sealed,
             ))
         });
+        let operations = self.open_operations();
+        let recordings = operations.values().filter_map(|one| {
+            Some((
+                Container::Operation(one.id.clone()),
+                &one.recording.as_ref()?.request,
+            ))
+        });
         entries
             .chain(rooms)
+            .chain(recordings)
             .filter_map(|(container, old)| {
                 Some(Reseal {
                     container,
@@ -44,6 +52,16 @@ impl State {
                     // The smallest step lets a concurrent update in another region win.
                     entry.written_at = entry.written_at.after(1);
                     self.store_entry(Arc::new(entry));
+                }
+            }
+            Container::Operation(id) => {
+                if let Some(mut egress) = self.operation(id).cloned().map(Arc::unwrap_or_clone)
+                    && let Some(recording) = &mut egress.recording
+                    && recording.request == change.old
+                {
+                    recording.request.clone_from(&change.new);
+                    egress.written_at = egress.written_at.after(1);
+                    self.store_operation(Arc::new(egress));
                 }
             }
             Container::Room(name) => {

@@ -23,9 +23,7 @@ use crate::clock::sleep_until;
 use crate::proposal::{leads, new_request};
 
 mod client;
-mod connect;
 mod post;
-mod proxy;
 
 pub mod viewers;
 

@@ -80,7 +80,7 @@ impl Runner {
             .map_err(commit_error)
     }
 
-    pub(super) fn decide<T>(&self, decide: impl FnOnce(Context<'_>) -> T) -> T {
+    pub(crate) fn decide<T>(&self, decide: impl FnOnce(Context<'_>) -> T) -> T {
         decide(Context {
             state: &self.state(),
             config: &self.config,
@@ -103,11 +103,11 @@ impl Runner {
         serves && self.open.load(Ordering::Relaxed) && can_change(&self.remote().group.status())
     }
 
-    pub(super) fn remote(&self) -> &Remote {
+    pub(crate) fn remote(&self) -> &Remote {
         &self.bus.0.remote
     }
 
-    pub(super) fn state(&self) -> Arc<State> {
+    pub(crate) fn state(&self) -> Arc<State> {
         self.remote().group.state()
     }
 }

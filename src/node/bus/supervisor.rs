@@ -130,7 +130,10 @@ impl Runner {
         let state = self.state();
         let open = state.open_operations();
         let watched = open.values().filter(|one| {
-            one.kind == kind && one.stage >= Stage::Starting && state.regions.supervises(one)
+            one.kind == kind
+                && one.recording.is_none()
+                && one.stage >= Stage::Starting
+                && state.regions.supervises(one)
         });
         let ids = watched.map(|one| one.id.clone()).collect();
         let mut absent = self.bus.unlisted(kind, ids).await.unwrap_or_default();

@@ -505,6 +505,7 @@ fn session_config(start: &Start, member: &Member) -> SessionConfig {
         remote_unmute: room.enable_remote_unmute,
         ingress: config.services.ingress.clone(),
         has_bus: config.bus.is_some(),
+        recording: config.services.recording.clone(),
         cipher: member.cipher.clone(),
         data_blobs: config.data_blobs,
         data_tracks: config.services.data_tracks,

@@ -37,6 +37,7 @@ impl Node {
         self.hub.broadcast(|| Message::Stopping);
         self.drain().await;
         self.hand_over_remaining().await;
+        self.recordings.stop().await;
         let begun = Instant::now();
         // Wait for the sessions of moved participants, which end when they receive the move event.
         while self.hub.session_count() > 0

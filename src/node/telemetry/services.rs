@@ -29,6 +29,8 @@ pub struct ServiceMetrics {
     pub bus_calls: Counters,
     /// 1 while this node is connected to Redis. Absent without `redis`.
     pub bus_up: Gauges,
+    /// Packets that are missing from this node's recordings, by reason.
+    pub recording_discards: Counters,
     outbox: Gauges,
     agents: Gauges,
 }
@@ -55,6 +57,11 @@ impl ServiceMetrics {
                 "flotilla_bus_calls_total",
                 "Calls to egress, ingress and SIP workers",
                 &["service", "outcome"],
+            )?,
+            recording_discards: make.counters(
+                "flotilla_recording_discards_total",
+                "Packets that a recording has left out",
+                &["reason"],
             )?,
             bus_up: make.gauges(
                 "flotilla_bus_up",

@@ -1,4 +1,4 @@
-//! LiveKit's `Egress` service. Workers validate and record; the nodes keep each egress as an [`Operation`].
+//! LiveKit's `Egress` service. A worker or a node records; the nodes keep each egress as an [`Operation`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,6 +25,7 @@ use crate::psrpc::{Address, rpc};
 use crate::token::WebhookConfig;
 
 mod automatic;
+pub mod recording;
 pub(super) mod redact;
 
 pub use automatic::{fail_pending, start_pending};
@@ -124,12 +125,23 @@ fn start<T: Described>(
     Ok(call.following(attempt))
 }
 
-/// Offers `info` to the workers, unless one has reported it already. Its request has the credentials.
+/// Gives `info` to a node or else to a worker, unless one has it already. Its request has the credentials.
 fn launch(context: Context<'_>, info: proto::EgressInfo, retries: u32) -> Steps<proto::EgressInfo> {
     use rpc::start_egress_request::Request as ForWorker;
     if let Ok(started) = find(context, &info.egress_id) {
         return Ok(Step::Done(info_of(started)));
     }
+    let refusal = match recording::start(context, &info) {
+        Ok(command) => {
+            return Step::try_propose(command, move |context, result| {
+                let started = find(context, &info.egress_id).map(info_of);
+                started
+                    .map(Step::Done)
+                    .map_err(|absent| result.err().map_or(absent, |error| ApiError::from(&error)))
+            });
+        }
+        Err(refusal) => refusal,
+    };
     let body = rpc::StartEgressRequest {
         egress_id: info.egress_id.clone(),
         room_id: info.room_id.clone(),
@@ -173,6 +185,16 @@ fn launch(context: Context<'_>, info: proto::EgressInfo, retries: u32) -> Steps<
                 Step::wait(Duration::from_millis(500), move |context| {
                     launch(context, info, retries - 1)
                 })
+            }
+            (Err(error), _) if !has_response && error.code == Code::Unavailable => {
+                Err(ApiError::new(
+                    error.code,
+                    format!(
+                        "{}. No node takes it, because {refusal}. {}",
+                        error.msg,
+                        recording::ABILITIES
+                    ),
+                ))
             }
             (Err(error), _) => Err(error),
         }
@@ -222,7 +244,11 @@ fn call_handler(
         if egress.stage == Stage::Ended {
             return Err(too_late(egress));
         }
-        call.is_optional = egress.stage > Stage::Active;
+        if egress.recording.is_some() {
+    ensure(call.address.method == "StopEgress", "this egress has no stream")?;
+    return recording::stop(context, id);
+}
+call.is_optional = egress.stage > Stage::Active;
         Step::call(call, move |context, result| {
             let egress = find(context, &id)?;
             let is_silent = matches!(result, Err(CallError::NotConnected | CallError::NoBid));
@@ -374,7 +400,8 @@ fn room_and_webhooks(request: &Request) -> (&str, &[proto::WebhookConfig]) {
     }
 }
 
-pub(super) fn info_of(egress: &Operation) -> proto::EgressInfo {
+/// Returns the stored information of an egress, which has no credentials.
+pub fn info_of(egress: &Operation) -> proto::EgressInfo {
     Message::decode(&egress.info[..]).unwrap_or_default()
 }
 

@@ -312,7 +312,7 @@ impl Engine {
     }
 
     fn send_proxied(&mut self, node: NodeId, proxy_header: &ProxyHeader, datagram: &[u8]) {
-        let mut wire = PeerWire::new(&mut self.peers, &mut self.transmits);
+        let mut wire = PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
         self.router
             .send_proxied(node, proxy_header, datagram, &mut wire);
     }

@@ -54,7 +54,11 @@ fn handle(world: &mut World, engine: usize, from: SocketAddr, bytes: &mut [u8]) 
     let before = ALLOCATIONS.get();
     engine.handle_datagram(now, from, bytes);
     // Leave out the timers, which may allocate.
-    let mut wire = crate::engine::PeerWire::new(&mut engine.peers, &mut engine.transmits);
+    let mut wire = crate::engine::PeerWire::new(
+        &mut engine.peers,
+        &mut engine.recorders,
+        &mut engine.transmits,
+    );
     assert!(
         engine.router.forward(now, &mut wire),
         "a packet for a few fits"

@@ -136,7 +136,7 @@ impl Router {
             ..usage
         };
         let mut budget = estimator.budget(now, usage);
-        if !self.config.has_congestion_control {
+        if !self.config.has_congestion_control || peer.is_recorder {
             budget.mode = Mode::Upgrade;
             budget.bps = u64::MAX;
         }

@@ -16,8 +16,8 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tokio::time::timeout;
 use url::{Position, Url};
 
-use super::connect::{AddressPolicy, Connector};
-use super::proxy::Proxies;
+use crate::connector::Proxies;
+use crate::connector::{AddressPolicy, Connector};
 
 /// Maximum length of a redirect chain, as in Go.
 const REQUESTS_MAX: usize = 10;

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::client::{HttpClient, PostError};
-use super::connect::AddressPolicy;
 use crate::clock::wall_clock_ms;
+use crate::connector::AddressPolicy;
 use crate::session::Sessions;
 
 /// Age in milliseconds after which a failed event is no longer retried.

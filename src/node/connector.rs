@@ -1,4 +1,4 @@
-//! Opens connections for the webhook client, directly or through a proxy.
+//! Opens connections for webhooks and object stores, directly or through a proxy.
 //!
 //! Every connection passes the address policy here, so it also covers the targets of redirects.
 
@@ -22,22 +22,25 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 use tower_service::Service;
 
-use super::proxy::Proxies;
 use crate::tls;
+
+mod proxy;
+
+pub(crate) use proxy::Proxies;
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for DNS, TCP, the proxy's tunnel and TLS together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone)]
-pub(super) struct Connector {
+pub(crate) struct Connector {
     policy: AddressPolicy,
     proxies: Arc<Proxies>,
     tls: Arc<rustls::ClientConfig>,
 }
 
 impl Connector {
-    pub(super) fn new(policy: AddressPolicy, proxies: Arc<Proxies>) -> Self {
+    pub(crate) fn new(policy: AddressPolicy, proxies: Arc<Proxies>) -> Self {
         Self {
             policy,
             proxies,
@@ -95,13 +98,13 @@ impl Service<Uri> for Connector {
 
 /// The addresses that may receive webhooks. As a DNS resolver, it filters out all others.
 #[derive(Clone)]
-pub(super) struct AddressPolicy {
+pub(crate) struct AddressPolicy {
     config: Arc<Webhooks>,
     own: Arc<[IpAddr]>,
 }
 
 impl AddressPolicy {
-    pub(super) fn new(config: Webhooks, own: &[IpAddr]) -> Self {
+    pub(crate) fn new(config: Webhooks, own: &[IpAddr]) -> Self {
         Self {
             config: Arc::new(config),
             own: own.into(),
@@ -109,7 +112,9 @@ impl AddressPolicy {
     }
 
     fn check(&self, ip: IpAddr) -> io::Result<()> {
-        self.config.check(ip, &self.own).map_err(io::Error::other)
+        self.config
+            .check(ip, &self.own)
+            .map_err(|why| io::Error::new(io::ErrorKind::PermissionDenied, why))
     }
 }
 
@@ -137,7 +142,7 @@ impl Service<Name> for AddressPolicy {
 }
 
 /// A connection to a receiver or a proxy.
-pub(super) struct Stream {
+pub(crate) struct Stream {
     io: Pin<Box<dyn Io>>,
     /// Whether requests need the absolute form (RFC 9112 §3.2.2).
     is_proxy: bool,

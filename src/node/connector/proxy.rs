@@ -11,20 +11,20 @@ use http::{HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 use tracing::warn;
 
-pub(super) struct Proxies {
+pub(crate) struct Proxies {
     http: Option<Proxy>,
     https: Option<Proxy>,
     no_proxy: String,
 }
 
-pub(super) struct Proxy {
-    pub(super) uri: Uri,
+pub(crate) struct Proxy {
+    pub(crate) uri: Uri,
     /// The `Proxy-Authorization` header, if the proxy's URL has credentials.
-    pub(super) authorization: Option<HeaderValue>,
+    pub(crate) authorization: Option<HeaderValue>,
 }
 
 impl Proxies {
-    pub(super) fn new(environment: impl Fn(&str) -> Option<String>) -> Self {
+    pub(crate) fn new(environment: impl Fn(&str) -> Option<String>) -> Self {
         let read = |name: &str| {
             let values = [environment(name), environment(&name.to_lowercase())];
             values.into_iter().flatten().find(|value| !value.is_empty())
@@ -44,7 +44,7 @@ impl Proxies {
     }
 
     /// Returns the proxy for `uri`, or `None` for a direct connection.
-    pub(super) fn select(&self, uri: &Uri) -> Option<&Proxy> {
+    pub(crate) fn select(&self, uri: &Uri) -> Option<&Proxy> {
         let (proxy, default_port) = match uri.scheme_str()? {
             "http" => (self.http.as_ref()?, 80),
             "https" => (self.https.as_ref()?, 443),

@@ -1,0 +1,132 @@
+//! Recordings: the egresses that nodes produce themselves, and which node is responsible for each.
+//!
+//! The *recorder* is a hidden participant with the egress's id as identity. The log moves it like any other.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use minicbor::{Decode, Encode};
+
+use crate::State;
+use crate::cluster::NodeState;
+use crate::id::{Identity, NodeId, RoomSid, TrackSid};
+use crate::operation::{Operation, Stage};
+use crate::participant::Participant;
+use crate::room::Room;
+use crate::routing::weight;
+use crate::sealed::Sealed;
+use crate::track::Source;
+
+/// What another node needs to continue a recording.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+pub struct Recording {
+    /// The node that was last responsible.
+    #[cbor(n(0), tag(17))]
+    pub node: NodeId,
+    /// A `livekit.EgressInfo` whose request has the store's credentials.
+    #[cbor(n(1), tag(17))]
+    pub request: Sealed,
+    /// The room at the start.
+    #[cbor(n(2), tag(17))]
+    pub room: RoomSid,
+    /// The track of a track egress, once it is known.
+    #[cbor(n(3), tag(17))]
+    pub track: Option<RecordedTrack>,
+    /// With alternating channels, whether each current track is on the right one.
+    #[cbor(n(4), tag(17))]
+    pub channels: BTreeMap<TrackSid, bool>,
+    /// The node that has each local file.
+    #[cbor(n(5), tag(17))]
+    pub file_nodes: Vec<NodeId>,
+}
+
+/// The details of a track that name its file and appear in its manifest.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+pub struct RecordedTrack {
+    /// Its publisher.
+    #[cbor(n(0), tag(17))]
+    pub publisher: Identity,
+    /// Its capture source.
+    #[cbor(n(1), tag(17))]
+    pub source: Source,
+    /// The lower-case MIME type of its primary codec.
+    #[cbor(n(2), tag(17))]
+    pub mime: String,
+}
+
+impl State {
+    /// Returns the room of a recording, and no later one of that name.
+    pub fn recorded_room(&self, egress: &Operation) -> Option<&Arc<Room>> {
+        let sid = &egress.recording.as_ref()?.room;
+        // The sid changes if another region has created the room at the same time.
+        self.rooms.get(&egress.room).filter(|room| {
+            room.sid == *sid || (room.created_at.0 as i64) < egress.started_at_ns / 1_000_000
+        })
+    }
+
+    /// Returns the participant of a recording.
+    pub fn recorder(&self, egress: &Operation) -> Option<&Arc<Participant>> {
+        self.recorded_room(egress)?
+            .participants
+            .get(&Identity::from(egress.id.as_str()))
+            .filter(|one| one.is_recorder())
+    }
+
+    /// Whether a participant is the recorder of a recording, and so has no session.
+    pub fn is_node_recorder(&self, participant: &Participant) -> bool {
+        participant.is_recorder()
+            && self
+                .operation(&participant.identity.as_str().into())
+                .is_some_and(|egress| egress.recording.is_some())
+    }
+
+    /// Returns the node that must record or finish `egress`. `None` unless that is a node of this region.
+    pub fn recording_node(&self, egress: &Operation) -> Option<NodeId> {
+        let last = egress.recording.as_ref()?.node;
+        if !self.regions.supervises(egress) {
+            return None;
+        }
+        let runs = |id: &NodeId| self.nodes.get(id).is_some_and(|node| !node.state.is_lost());
+        let home = match egress.stage {
+            Stage::Ending => None,
+            _ => self.recorder(egress).map(|recorder| recorder.home),
+        };
+        home.into_iter().chain([last]).find(runs).or_else(|| {
+            self.nodes
+                .keys()
+                .copied()
+                .filter(runs)
+                .max_by_key(|id| weight(egress.room.as_str(), *id))
+        })
+    }
+
+    /// Returns the serving nodes with fewer than `limit` recordings besides `egress`. The one with most of its room's participants is first.
+    pub fn free_recording_nodes(&self, egress: &Operation, limit: usize) -> Vec<NodeId> {
+        let mut counts = BTreeMap::<NodeId, usize>::new();
+        for other in self
+            .open_operations()
+            .values()
+            .filter(|other| other.id != egress.id && other.stage < Stage::Ending)
+        {
+            if let Some(recording) = &other.recording {
+                *counts.entry(recording.node).or_default() += 1;
+            }
+        }
+        let serving = self
+            .nodes
+            .values()
+            .filter(|node| node.state == NodeState::Serving)
+            .map(|node| node.id);
+        let mut free: Vec<_> = serving
+            .filter(|id| counts.get(id).copied().unwrap_or(0) < limit)
+            .collect();
+        let room = self.rooms.get(&egress.room);
+        free.sort_by_key(|id| {
+            std::cmp::Reverse((
+                room.and_then(|room| room.homes.get(id)),
+                weight(egress.room.as_str(), *id),
+            ))
+        });
+        free
+    }
+}

@@ -1,0 +1,391 @@
+//! Runs the recordings for which the log makes this node responsible.
+//!
+//! ```text
+//! shard ─ RTP ─▶ capture ─ chunks ─▶ output ─▶ a file, or objects in a store
+//!                   └──── changes ─────┴─▶ Raft log
+//! ```
+//! Each arrow is a queue, so a slow store or a missing quorum delays no media. See `docs/adr/2026-12-31-recording.md`.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use flotilla_model::State;
+use flotilla_model::command::Command;
+use flotilla_model::id::EntryId;
+use flotilla_model::operation::{Operation, Stage};
+use flotilla_model::participant::LeaveReason;
+use flotilla_raft::{Group, ProposeError};
+use flotilla_signal::api::egress::recording::{self, Change, Content, EgressInfo, Plan};
+use flotilla_signal::api::{ApiError, Code};
+use flotilla_signal::id_source::IdSource;
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{Instrument as _, info, warn};
+
+use crate::bus::Runner;
+use crate::connector::AddressPolicy;
+use crate::proposal::new_request;
+use crate::shard::Shards;
+use crate::telemetry::Metrics;
+
+mod capture;
+mod http;
+mod output;
+mod store;
+
+use output::Output;
+
+/// Minimum time between two searches for new recordings, and between two attempts to commit.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// How long a track egress waits for its track, as in LiveKit.
+const TRACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stopping node waits for its files.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What the recordings of a node share.
+pub(crate) struct Recordings {
+    runner: Runner,
+    shards: Weak<Shards>,
+    http: http::Client,
+    metrics: Arc<Metrics>,
+    /// One permit for each recording that takes media.
+    capacity: Semaphore,
+    /// One permit for each core, for codecs and containers.
+    cores: Semaphore,
+    /// Whether the node stops. Each [`Egress`] has a receiver.
+    is_stopping: watch::Sender<bool>,
+}
+
+impl Recordings {
+    /// Creates them without starting any. `policy` says which addresses a store may have.
+    pub(crate) fn new(
+        runner: Runner,
+        shards: &Arc<Shards>,
+        policy: AddressPolicy,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            capacity: Semaphore::new(
+                runner
+                    .config
+                    .recording
+                    .max_per_node
+                    .min(Semaphore::MAX_PERMITS),
+            ),
+            cores: Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)),
+            runner,
+            shards: Arc::downgrade(shards),
+            http: http::Client::new(policy),
+            metrics,
+            is_stopping: watch::Sender::new(false),
+        })
+    }
+
+    /// Starts a task for each of this node's recordings, until it is dropped.
+    pub(crate) async fn run(self: Arc<Self>) -> anyhow::Result<()> {
+        let mut tasks = JoinSet::new();
+        let mut running = HashMap::<EntryId, tokio::task::AbortHandle>::new();
+        loop {
+            let state = self.runner.state();
+            running.retain(|_, task| !task.is_finished());
+            for egress in state.open_operations().values() {
+                if !running.contains_key(&egress.id) && self.is_responsible(&state, egress) {
+                    let span =
+                        tracing::info_span!("recording", egress = %egress.id, room = %egress.room);
+                    running.insert(
+                        egress.id.clone(),
+                        tasks.spawn(Egress::new(&self, egress.id.clone()).run().instrument(span)),
+                    );
+                }
+            }
+            let revision = state.revision;
+            drop(state);
+            sleep(INTERVAL).await;
+            tokio::select! {
+                () = self.group().watch_until(|state| state.revision != revision && !state.open_operations().is_empty()) => {}
+                Some(_) = tasks.join_next() => {}
+            }
+        }
+    }
+
+    /// Ends the recordings that no other node has taken, and waits until all parts are stored.
+    pub(crate) async fn stop(&self) {
+        self.is_stopping.send_replace(true);
+        if timeout(STOP_TIMEOUT, self.is_stopping.closed())
+            .await
+            .is_err()
+        {
+            warn!(
+                "this node stops before all its recordings are finished; the next node that runs finishes them"
+            );
+        }
+    }
+
+    fn group(&self) -> &Group {
+        &self.runner.remote().group
+    }
+
+    fn is_responsible(&self, state: &State, egress: &Operation) -> bool {
+        state.recording_node(egress) == Some(self.runner.config.node)
+    }
+
+    /// Returns an up-to-date state, as soon as there is a quorum.
+    async fn read(&self) -> Arc<State> {
+        loop {
+            match self.group().read().await {
+                Ok(state) => return state,
+                Err(_) => sleep(INTERVAL).await,
+            }
+        }
+    }
+
+    /// Runs codecs or containers on a thread that may block.
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let _core = self.cores.acquire().await;
+        tokio::task::spawn_blocking(work).await.map_err(internal)
+    }
+
+    /// Commits a change, as soon as there is a quorum.
+    async fn commit(&self, id: &EntryId, change: &Change) {
+        while let Some(command) = self
+            .runner
+            .decide(|context| recording::apply(context, context.state.operation(id)?, change))
+        {
+            if self.group().propose(new_request(), command).await.is_ok() {
+                return;
+            }
+            sleep(INTERVAL).await;
+            self.read().await;
+        }
+    }
+}
+
+fn internal(error: impl ToString) -> ApiError {
+    ApiError::new(Code::Internal, error.to_string())
+}
+
+/// This node's handle to one recording. Cheap to clone.
+#[derive(Clone)]
+struct Egress {
+    node: Arc<Recordings>,
+    id: EntryId,
+    /// Without a quorum the room does not change, so few changes can wait here.
+    changes: mpsc::UnboundedSender<(Change, oneshot::Sender<()>)>,
+    is_stopping: watch::Receiver<bool>,
+}
+
+impl Egress {
+    fn new(node: &Arc<Recordings>, id: EntryId) -> Self {
+        let (changes, mut queue) = mpsc::unbounded_channel();
+        let this = Self {
+            node: node.clone(),
+            id: id.clone(),
+            changes,
+            is_stopping: node.is_stopping.subscribe(),
+        };
+        let node = node.clone();
+        tokio::spawn(async move {
+            while let Some((change, done)) = queue.recv().await {
+                node.commit(&id, &change).await;
+                let _ = done.send(());
+            }
+        });
+        this
+    }
+
+    /// Queues a change behind the earlier ones.
+    fn report(&self, change: Change) {
+        let _ = self.changes.send((change, oneshot::channel().0));
+    }
+
+    /// Queues a change, and waits for its commit.
+    async fn commit(&self, change: Change) {
+        let (done, committed) = oneshot::channel();
+        let _ = self.changes.send((change, done));
+        let _ = committed.await;
+    }
+
+    async fn check<T>(&self, result: Result<T, ApiError>) -> Option<T> {
+        if let Err(error) = &result {
+            warn!(error = error.msg, "a recording has failed");
+            self.commit(Change::Fail(error.clone())).await;
+        }
+        result.ok()
+    }
+
+    /// Returns the egress in `state`, if this node is responsible for it.
+    fn own<'a>(&self, state: &'a State) -> Option<&'a Arc<Operation>> {
+        state
+            .operation(&self.id)
+            .filter(|egress| self.node.is_responsible(state, egress))
+    }
+
+    /// Returns the same, unless it has stopped taking media.
+    fn active<'a>(&self, state: &'a State) -> Option<&'a Arc<Operation>> {
+        self.own(state)
+            .filter(|egress| egress.stage < Stage::Ending)
+    }
+
+    fn info(&self) -> EgressInfo {
+        self.node
+            .runner
+            .state()
+            .operation(&self.id)
+            .map(|egress| recording::info_of(egress))
+            .unwrap_or_default()
+    }
+
+    /// Records and finishes. Returns `None` as soon as another node is responsible.
+    async fn run(self) -> Option<()> {
+        let runner = &self.node.runner;
+        self.node.read().await;
+        self.commit(Change::Node(runner.config.node)).await;
+        let plan = runner.decide(|context| {
+            Some(Plan::open(
+                context,
+                self.own(context.state)?.recording.as_ref()?,
+            ))
+        })?;
+        let output = match self.check(plan).await {
+            Some(plan) => self.check(self.prepare(plan).await).await.flatten(),
+            None => None,
+        };
+        let mut writer = None;
+        if let Some(output) = &output
+            && self.active(&runner.state()).is_some()
+        {
+            let permit = self.node.capacity.try_acquire();
+            if permit.is_err() && self.pass_on().await == Some(true) {
+                return None;
+            }
+            if self
+                .check(self.enter(runner.config.node).await)
+                .await
+                .is_some()
+            {
+                let (chunks, queue) = mpsc::unbounded_channel();
+                writer = Some(tokio::spawn(
+                    output.clone().write_part(queue).in_current_span(),
+                ));
+                info!("recording on this node");
+                // Without a reason, the recorder has moved, or another task reports the end.
+                if let Some(Some(reason)) =
+                    self.check(capture::run(&self, output, chunks).await).await
+                {
+                    self.commit(Change::End(reason)).await;
+                }
+            }
+        }
+        self.leave().await?;
+        if let Some(writer) = writer {
+            self.check(writer.await.map_err(internal)).await;
+        }
+        let manifest = match &output {
+            Some(output) => self.check(output.finish().await).await,
+            None => None,
+        };
+        self.commit(Change::Finish(manifest.unwrap_or_default()))
+            .await;
+        info!(
+            status = self.info().status().as_str_name(),
+            "this node is done with the recording"
+        );
+        Some(())
+    }
+
+    /// Waits until the file has a name. Returns `None` if the recording ends or moves before that.
+    async fn prepare(&self, plan: Plan) -> Result<Option<Arc<Output>>, ApiError> {
+        if let Content::Track(sid) = &plan.content
+            && self.info().file_results.is_empty()
+        {
+            let find =
+                |state: &State| Some(plan.find_track(state.recorded_room(self.active(state)?)?));
+            let _ = timeout(
+                TRACK_TIMEOUT,
+                self.node
+                    .group()
+                    .watch_until(|state| find(state) != Some(Ok(None))),
+            )
+            .await;
+            let change = match find(&self.node.runner.state()).transpose()? {
+                Some(track) => Change::Track(track.ok_or_else(|| {
+                    ApiError::new(Code::NotFound, format!("track {sid} not found"))
+                })?),
+                None => Change::End(capture::SOURCE_CLOSED),
+            };
+            self.commit(change).await;
+        }
+        let file = self.info().file_results.into_iter().next();
+        file.map(|file| Output::new(self.clone(), plan, file.filename).map(Arc::new))
+            .transpose()
+    }
+
+    /// Gives the recording to a node that is not full, and returns whether it is gone from here. Without
+    /// such a node, this one exceeds its limit, because the API has acknowledged the recording.
+    async fn pass_on(&self) -> Option<bool> {
+        let config = &self.node.runner.config;
+        let state = self.node.read().await;
+        let egress = self.own(&state)?;
+        let other = *state
+            .free_recording_nodes(egress, config.recording.max_per_node)
+            .iter()
+            .find(|node| **node != config.node)?;
+        info!(node = %other, "this node is full, and passes the recording on");
+        self.commit(Change::Node(other)).await;
+        self.enter(other).await.ok()?;
+        Some(self.own(&self.node.runner.state()).is_none())
+    }
+
+    /// Makes the recorder an active participant on `home`, while this node is responsible.
+    async fn enter(&self, home: flotilla_model::id::NodeId) -> Result<(), ApiError> {
+        use flotilla_model::command::Rejection::{LimitExceeded, TokenRevoked};
+        let sid = IdSource::new(rand::random()).participant();
+        while let Some(command) = self.node.runner.decide(|context| {
+            recording::enter(context, self.active(context.state)?, home, sid.clone())
+        }) {
+            match self.node.group().propose(new_request(), command).await {
+                Ok(_) => {}
+                Err(ProposeError::Rejected(why))
+                    if matches!(why, LimitExceeded(_) | TokenRevoked)
+                        || home != self.node.runner.config.node =>
+                {
+                    return Err(ApiError::rejected(&why));
+                }
+                Err(_) => sleep(INTERVAL).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the recorder. Returns `None` unless this node must finish the recording.
+    async fn leave(&self) -> Option<()> {
+        loop {
+            let state = self.node.read().await;
+            let egress = self
+                .own(&state)
+                .filter(|egress| egress.stage == Stage::Ending)?;
+            let Some(me) = state.recorder(egress) else {
+                return Some(());
+            };
+            let leave = Command::Leave {
+                room: egress.room.clone(),
+                identity: me.identity.clone(),
+                sid: Some(me.sid.clone()),
+                reason: LeaveReason::ClientInitiated,
+                revoke_before: None,
+                epoch: None,
+            };
+            if let Ok(_) | Err(ProposeError::Rejected(_)) =
+                self.node.group().propose(new_request(), leave).await
+            {
+                return Some(());
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+}

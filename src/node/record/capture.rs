@@ -1,0 +1,250 @@
+//! Follows a recording's tracks, and turns their packets into one chunk each second.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotilla_media::engine::RecordedStream;
+use flotilla_model::State;
+use flotilla_model::id::{TrackSid, UnixMillis};
+use flotilla_model::participant::Participant;
+use flotilla_model::room::Room;
+use flotilla_record::{AudioCodec, Recorder, Side};
+use flotilla_signal::api::egress::recording::{BITRATE_BPS, Change, Content};
+use flotilla_signal::api::{ApiError, Code};
+use flotilla_signal::media::Target;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::sleep_until;
+
+use super::output::{Output, Queued};
+use super::{Egress, internal};
+use crate::shard::recorders::Subscriptions;
+use crate::shard::{ShardCommand, ShardHandle};
+
+/// LiveKit's end reason for a room or track that is gone.
+pub(super) const SOURCE_CLOSED: &str = "Source closed";
+const CHUNK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node continues after its recorder has moved, so that the parts overlap. Relays last a second.
+const OVERLAP: Duration = Duration::from_millis(800);
+/// Capacity of the queue from the shard: a second at 75 Mbit/s.
+const PACKETS_MAX: usize = 8192;
+/// Maximum size of the chunks that wait for the store: 35 minutes of audio.
+const QUEUED_BYTES_MAX: usize = 32 << 20;
+const VIDEO_CLOCK_RATE: u32 = 90_000;
+
+struct Capture<'a> {
+    egress: &'a Egress,
+    output: &'a Output,
+    /// The recorder's time 0, by both clocks.
+    origin: (Instant, UnixMillis),
+    /// `None` while another thread has it, and after it has panicked.
+    recorder: Option<Box<Recorder>>,
+    shard: ShardHandle,
+    subscriptions: Subscriptions,
+    packets: mpsc::Receiver<(Instant, Bytes)>,
+    chunks: mpsc::UnboundedSender<Queued>,
+    queued_bytes: Arc<Semaphore>,
+    channels: BTreeMap<TrackSid, bool>,
+    problem: Option<String>,
+}
+
+/// Records one part. Returns the end reason, unless the recording has moved or has ended already.
+pub(super) async fn run(
+    egress: &Egress,
+    output: &Output,
+    chunks: mpsc::UnboundedSender<Queued>,
+) -> Result<Option<&'static str>, ApiError> {
+    let Some(mut capture) = Capture::new(egress, output, chunks) else {
+        return Ok(None);
+    };
+    let end = capture.follow().await;
+    capture.subscriptions.streams.clear();
+    capture.subscribe().await;
+    let last = capture.advance(true).await;
+    end.and_then(|reason| last.and(Ok(reason)))
+}
+
+impl<'a> Capture<'a> {
+    fn new(
+        egress: &'a Egress,
+        output: &'a Output,
+        chunks: mpsc::UnboundedSender<Queued>,
+    ) -> Option<Self> {
+        let operation = egress.active(&egress.node.runner.state())?.clone();
+        let shards = egress.node.shards.upgrade()?;
+        let (queue, packets) = mpsc::channel(PACKETS_MAX);
+        let recorder = match (
+            &output.plan.content,
+            output
+                .track
+                .as_ref()
+                .and_then(|track| AudioCodec::from_mime(&track.mime)),
+        ) {
+            (Content::Mix(_, bitrate_bps), _) => Recorder::mixing(*bitrate_bps),
+            (_, Some(AudioCodec::Pcmu | AudioCodec::Pcma)) => Recorder::mixing(BITRATE_BPS),
+            _ => Recorder::copying(output.format),
+        };
+        Some(Self {
+            egress,
+            output,
+            origin: (Instant::now(), egress.node.group().time()),
+            recorder: Some(Box::new(recorder)),
+            shard: shards.of_room(&operation.room).clone(),
+            subscriptions: Subscriptions {
+                peer: shards.new_session_key().peer(Target::Subscriber),
+                streams: Vec::new(),
+                needs_key_frames: false,
+                queue,
+            },
+            packets,
+            chunks,
+            queued_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
+            channels: operation.recording.as_ref()?.channels.clone(),
+            problem: None,
+        })
+    }
+
+    async fn follow(&mut self) -> Result<Option<&'static str>, ApiError> {
+        let egress = self.egress;
+        let version = |state: &State| {
+            egress
+                .active(state)
+                .map(|active| state.recorded_room(active).map(|room| room.version))
+        };
+        let mut next_chunk = Instant::now() + CHUNK_INTERVAL;
+        loop {
+            let state = egress.node.runner.state();
+            let Some(active) = egress.active(&state) else {
+                if egress.own(&state).is_none() {
+                    self.advance(false).await?;
+                    tokio::time::sleep(OVERLAP).await;
+                }
+                return Ok(None);
+            };
+            let has_source = |room: &&Arc<Room>| !matches!(&self.output.plan.content, Content::Track(sid) if room.track(sid).is_none());
+            let Some((room, me)) = state
+                .recorded_room(active)
+                .filter(has_source)
+                .zip(state.recorder(active))
+            else {
+                return Ok(Some(SOURCE_CLOSED));
+            };
+            if *egress.is_stopping.borrow() {
+                return Ok(Some("Node stopped"));
+            }
+            self.select(room, me)?;
+            self.subscribe().await;
+            let seen = version(&state);
+            drop(state);
+            tokio::select! {
+                biased;
+                () = sleep_until(next_chunk.into()) => {
+                    next_chunk = Instant::now() + CHUNK_INTERVAL;
+                    self.advance(false).await?;
+                }
+                () = egress.node.group().watch_until(|state| version(state) != seen) => {}
+            }
+        }
+    }
+
+    fn select(&mut self, room: &Room, me: &Participant) -> Result<(), ApiError> {
+        let before = self.channels.clone();
+        let selection = self.output.plan.select(room, me, &mut self.channels);
+        if self.channels != before {
+            self.egress.report(Change::Channels(self.channels.clone()));
+        }
+        if let Some(problem) = selection.problem
+            && self.problem.as_ref() != Some(&problem)
+        {
+            if self.output.track.is_some() {
+                return Err(ApiError::new(Code::InvalidArgument, problem));
+            }
+            self.egress
+                .report(Change::Warn(self.problem.insert(problem).clone()));
+        }
+        let known = std::mem::take(&mut self.subscriptions.streams);
+        let mut inputs = Vec::new();
+        for (track, mime, is_right) in selection.tracks {
+            let mime = self.output.track.as_ref().map_or(mime, |first| &first.mime);
+            let codec = AudioCodec::from_mime(mime);
+            let stream = known
+                .iter()
+                .find(|stream| stream.track == track.sid && stream.mime == mime)
+                .cloned()
+                .unwrap_or_else(|| RecordedStream {
+                    track: track.sid.clone(),
+                    kind: track.kind,
+                    mime: mime.to_owned(),
+                    clock_rate: codec.map_or(VIDEO_CLOCK_RATE, AudioCodec::clock_rate),
+                    ssrc: rand::random(),
+                    since: Instant::now(),
+                });
+            let side = is_right.map_or(
+                Side::Both,
+                |is_right| if is_right { Side::Right } else { Side::Left },
+            );
+            inputs.push((stream.ssrc, codec.unwrap_or(AudioCodec::Opus), side));
+            self.subscriptions.streams.push(stream);
+        }
+        if let Some(recorder) = &mut self.recorder {
+            recorder.set_streams(inputs);
+        }
+        Ok(())
+    }
+
+    async fn subscribe(&mut self) {
+        self.shard
+            .send(ShardCommand::Record(Box::new(self.subscriptions.clone())))
+            .await;
+        self.subscriptions.needs_key_frames = false;
+    }
+
+    /// Records the queued packets. Nothing waits on that queue, so a packet wakes no thread.
+    async fn advance(&mut self, is_last: bool) -> Result<(), ApiError> {
+        let Some(mut recorder) = self.recorder.take() else {
+            return Ok(());
+        };
+        let (origin, wall) = self.origin;
+        let now = origin.elapsed();
+        let packets =
+            Vec::from_iter(std::iter::from_fn(|| self.packets.try_recv().ok()).take(PACKETS_MAX));
+        let (chunk, mut recorder) = self
+            .egress
+            .node
+            .compute(move || {
+                for (arrived, packet) in packets {
+                    recorder.handle_packet(arrived.saturating_duration_since(origin), &packet);
+                }
+                (recorder.advance(now, is_last), recorder)
+            })
+            .await?;
+        let discards = recorder.take_discards();
+        for (reason, count) in [("malformed", discards.malformed), ("late", discards.late)] {
+            self.egress
+                .node
+                .metrics
+                .services
+                .recording_discards
+                .with_label_values(&[reason])
+                .inc_by(count);
+        }
+        self.subscriptions.needs_key_frames = recorder.take_key_frame_request();
+        if let Some(chunk) = chunk.map_err(internal)? {
+            let space = self
+                .queued_bytes
+                .clone()
+                .try_acquire_many_owned(chunk.bytes.len() as u32);
+            let _space = space.map_err(|_| ApiError::new(Code::Unavailable, "the store or disk is down or too slow: the recording has ended with 32 MiB waiting"))?;
+            // A writer that has failed reports that itself.
+            let _ = self.chunks.send(Queued {
+                start: wall.after(chunk.start.as_millis() as u64),
+                chunk,
+                _space,
+            });
+        }
+        // After an error the recorder is gone, because no chunk may follow a missing one.
+        self.recorder = Some(recorder);
+        Ok(())
+    }
+}

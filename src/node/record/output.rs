@@ -1,0 +1,369 @@
+//! Stores a recording's chunks, and makes its final file and manifest.
+//!
+//! In a folder, each part is a file. In a store, each chunk is a temporary object, and the last node joins them.
+//! With credentials that can only write, each part is one multipart upload.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_model::id::UnixMillis;
+use flotilla_model::operation::Stage;
+use flotilla_model::recording::RecordedTrack;
+use flotilla_record::{Chunk, ChunkName, Format, Joiner};
+use flotilla_signal::api::egress::recording::{self, Change, FileInfo, Plan};
+use flotilla_signal::api::{ApiError, Code};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use super::store::{Bucket, REQUESTS_MAX, Upload};
+use super::{Egress, internal};
+
+/// A chunk on its way to the store.
+pub(super) struct Queued {
+    pub(super) chunk: Chunk,
+    /// The time of the part's first sample.
+    pub(super) start: UnixMillis,
+    /// Counts the chunk's bytes against the limit of its queue.
+    pub(super) _space: OwnedSemaphorePermit,
+}
+
+type Queue = mpsc::UnboundedReceiver<Queued>;
+
+pub(super) struct Output {
+    egress: Egress,
+    pub(super) plan: Plan,
+    pub(super) track: Option<RecordedTrack>,
+    pub(super) format: Format,
+    filename: String,
+    bucket: Option<Bucket>,
+}
+
+fn file_info(
+    filename: &str,
+    start: UnixMillis,
+    duration: Duration,
+    size: u64,
+    location: String,
+) -> FileInfo {
+    let started_at = start.0 as i64 * 1_000_000;
+    let duration = duration.as_nanos() as i64;
+    FileInfo {
+        filename: filename.to_owned(),
+        started_at,
+        ended_at: if size > 0 { started_at + duration } else { 0 },
+        duration,
+        size: size as i64,
+        location,
+    }
+}
+
+impl Output {
+    pub(super) fn new(egress: Egress, plan: Plan, filename: String) -> Result<Self, ApiError> {
+        recording::check_path(&filename)?;
+        let track = egress
+            .node
+            .runner
+            .state()
+            .operation(&egress.id)
+            .and_then(|one| one.recording.as_ref()?.track.clone());
+        let temporary = recording::sibling(&filename, &format!("{}.tmp", egress.id));
+        let bucket = plan
+            .store
+            .as_ref()
+            .map(|store| Bucket::new(egress.clone(), store, &temporary))
+            .transpose()?;
+        let format = track
+            .as_ref()
+            .map_or(Format::Opus, |track| Format::from_mime(&track.mime));
+        Ok(Self {
+            egress,
+            plan,
+            track,
+            format,
+            filename,
+            bucket,
+        })
+    }
+
+    /// Stores this node's part, until its queue closes or an error ends the recording.
+    pub(super) async fn write_part(self: Arc<Self>, queue: Queue) {
+        let filename = recording::next_part(&self.egress.info());
+        let written = match &self.bucket {
+            None => self.write_file(&filename, queue).await,
+            Some(bucket) => match bucket.can_join().await {
+                Ok(true) => self.write_chunks(bucket, queue).await,
+                Ok(false) => self.write_object(bucket, &filename, queue).await,
+                Err(error) => Err(error),
+            },
+        };
+        self.egress.check(written).await;
+    }
+
+    fn report_start(&self, filename: &str, start: UnixMillis, location: String) {
+        self.egress.report(Change::File(file_info(
+            filename,
+            start,
+            Duration::ZERO,
+            0,
+            location,
+        )));
+    }
+
+    fn local_path(&self, filename: &str) -> Result<PathBuf, ApiError> {
+        let config = &self.egress.node.runner.config;
+        let folder = config.recording.directory.as_ref().ok_or_else(|| {
+            ApiError::new(
+                Code::FailedPrecondition,
+                format!("node {} has no `recording.directory`", config.node),
+            )
+        })?;
+        Ok(folder.join(
+            Path::new(filename)
+                .strip_prefix(folder)
+                .unwrap_or(filename.trim_start_matches('/').as_ref()),
+        ))
+    }
+
+    async fn write_file(&self, filename: &str, mut queue: Queue) -> Result<(), ApiError> {
+        let path = self.local_path(filename)?;
+        let Some(mut queued) = queue.recv().await else {
+            return Ok(());
+        };
+        let file = Arc::new(on_disk(&path, create).await?);
+        let mut stored = FileInfo::default();
+        let result = loop {
+            let Queued {
+                chunk,
+                start,
+                _space,
+            } = queued;
+            let offset = stored.size as u64;
+            let grown = file_info(
+                filename,
+                start,
+                chunk.duration,
+                offset + chunk.bytes.len() as u64,
+                path.display().to_string(),
+            );
+            let file = file.clone();
+            let append = move |_: &Path| {
+                // A full disk must not leave half a chunk.
+                file.write_all_at(&chunk.bytes, offset)
+                    .inspect_err(|_| _ = file.set_len(offset))?;
+                file.write_all_at(&chunk.header, 0)
+            };
+            if let Err(error) = on_disk(&path, append).await {
+                break Err(error);
+            }
+            stored = grown;
+            if offset == 0 {
+                self.report_start(filename, start, stored.location.clone());
+            }
+            match queue.recv().await {
+                Some(next) => queued = next,
+                None => break Ok(()),
+            }
+        };
+        if stored.size == 0 {
+            return result.and(on_disk(&path, |path| fs::remove_file(path)).await);
+        }
+        let synced = on_disk(&path, move |_| file.sync_all()).await;
+        self.egress.commit(Change::File(stored)).await;
+        result.and(synced)
+    }
+
+    async fn write_chunks(&self, bucket: &Bucket, mut queue: Queue) -> Result<(), ApiError> {
+        let mut index = 0;
+        while let Some(Queued {
+            chunk,
+            start,
+            _space,
+        }) = queue.recv().await
+            && !chunk.bytes.is_empty()
+        {
+            bucket
+                .put_chunk(
+                    ChunkName {
+                        start_ms: start.0,
+                        index,
+                        duration_ms: chunk.duration.as_millis() as u32,
+                    },
+                    chunk.bytes,
+                )
+                .await?;
+            if index == 0 {
+                self.report_start(&self.filename, start, String::new());
+            }
+            index += 1;
+        }
+        // A node that was frozen or cut off may have added chunks after another has joined them.
+        let Egress { node, id, .. } = &self.egress;
+        node.read().await;
+        node.group()
+            .watch_until(|state| {
+                self.egress.own(state).is_some()
+                    || state
+                        .operation(id)
+                        .is_none_or(|one| one.stage != Stage::Ending)
+            })
+            .await;
+        if self.is_joined() {
+            bucket.delete_chunks().await?;
+        }
+        Ok(())
+    }
+
+    async fn write_object(
+        &self,
+        bucket: &Bucket,
+        filename: &str,
+        mut queue: Queue,
+    ) -> Result<(), ApiError> {
+        let mut upload = bucket.upload(filename, self.format.content_type())?;
+        // This shows wrong credentials at once.
+        upload.begin().await?;
+        tracing::warn!(
+            "the store's credentials cannot list, read and delete, so a crash loses this node's part"
+        );
+        let mut times = None;
+        while let Some(Queued {
+            chunk,
+            start,
+            _space,
+        }) = queue.recv().await
+        {
+            if times.replace((start, chunk.duration)).is_none() {
+                self.report_start(filename, start, String::new());
+            }
+            upload.write(&chunk.bytes).await?;
+        }
+        match times {
+            Some((start, duration)) => self.complete(upload, filename, start, duration).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn complete(
+        &self,
+        upload: Upload<'_>,
+        filename: &str,
+        start: UnixMillis,
+        duration: Duration,
+    ) -> Result<(), ApiError> {
+        let (size, location) = upload.complete().await?;
+        self.egress
+            .commit(Change::File(file_info(
+                filename, start, duration, size, location,
+            )))
+            .await;
+        Ok(())
+    }
+
+    fn is_joined(&self) -> bool {
+        self.egress
+            .info()
+            .file_results
+            .first()
+            .is_some_and(|file| file.size > 0)
+    }
+
+    /// Joins the chunks, and writes the manifest. Returns its location. Another node can repeat this after a crash at any point.
+    pub(super) async fn finish(&self) -> Result<String, ApiError> {
+        if let Some(bucket) = &self.bucket
+            && bucket.can_join().await?
+        {
+            let names = bucket.list_chunks().await?;
+            // Chunks are deleted only after the file is in the log. So the list is complete if this read shows no file.
+            if self.egress.own(&*self.egress.node.read().await).is_none() {
+                return Ok(String::new());
+            }
+            if !self.is_joined()
+                && let Some(joiner) = Joiner::new(self.format, &names)
+            {
+                self.join(bucket, joiner, names).await?;
+            }
+            if let Err(error) = bucket.delete_chunks().await {
+                self.egress
+                    .commit(Change::Warn(format!(
+                        "temporary objects remain: {}",
+                        error.msg
+                    )))
+                    .await;
+            }
+        }
+        let info = recording::finished(self.egress.info(), self.egress.node.group().time());
+        if !self.plan.has_manifest || info.file_results.is_empty() {
+            return Ok(String::new());
+        }
+        let name = recording::sibling(&self.filename, &format!("{}.json", info.egress_id));
+        let manifest = self.plan.manifest(&info, self.track.as_ref());
+        let Some(bucket) = &self.bucket else {
+            return on_disk(&self.local_path(&name)?, move |path| {
+                create(path)?
+                    .write_all_at(manifest.as_bytes(), 0)
+                    .map(|()| path.display().to_string())
+            })
+            .await;
+        };
+        let mut upload = bucket.upload(&name, "application/json")?;
+        upload.write(manifest.as_bytes()).await?;
+        Ok(upload.complete().await?.1)
+    }
+
+    async fn join(
+        &self,
+        bucket: &Bucket,
+        mut joiner: Joiner,
+        names: Vec<ChunkName>,
+    ) -> Result<(), ApiError> {
+        let mut upload = bucket.upload(&self.filename, self.format.content_type())?;
+        let mut chunks = stream::iter(names)
+            .map(|name| async move { Ok::<_, ApiError>((name, bucket.get_chunk(name).await?)) })
+            .buffered(REQUESTS_MAX);
+        while let Some((name, chunk)) = chunks.try_next().await? {
+            let bytes;
+            (bytes, joiner) = self
+                .egress
+                .node
+                .compute(move || (joiner.add(name, chunk), joiner))
+                .await?;
+            upload.write(&bytes.map_err(internal)?).await?;
+        }
+        upload.write(&joiner.finish().map_err(internal)?).await?;
+        if joiner.damaged > 0 {
+            self.egress.report(Change::Warn(format!(
+                "the file lacks {} temporary objects that were damaged",
+                joiner.damaged
+            )));
+        }
+        self.complete(
+            upload,
+            &self.filename,
+            UnixMillis(joiner.start_ms()),
+            joiner.duration(),
+        )
+        .await
+    }
+}
+
+/// Creates a file with its folders. It replaces an earlier one, which another recording may still have open.
+fn create(path: &Path) -> io::Result<File> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let _ = fs::remove_file(path);
+    File::create_new(path)
+}
+
+async fn on_disk<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    let owned = path.to_owned();
+    tokio::task::spawn_blocking(move || work(&owned))
+        .await
+        .map_err(internal)?
+        .map_err(|error| internal(format!("cannot write {}: {error}", path.display())))
+}

@@ -1,0 +1,457 @@
+//! One recording's access to S3, GCS or Azure. It repeats failed requests, and reports an outage in `EgressInfo`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotilla_record::ChunkName;
+use flotilla_signal::api::egress::recording::{Change, S3Upload, Store};
+use flotilla_signal::api::{ApiError, Code};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::StatusCode;
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::multipart::{MultipartStore, PartId};
+use object_store::path::Path;
+use object_store::{
+    Attribute, MultipartId, ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions,
+    RetryConfig,
+};
+use url::{Host, Url};
+
+use super::Egress;
+use super::http::Failure;
+
+/// Number of chunks that are read or deleted concurrently.
+pub(super) const REQUESTS_MAX: usize = 16;
+/// The size of each part of an upload but the last. S3 needs this much, and R2 needs equal sizes.
+const PART_BYTES: usize = 5 << 20;
+/// Maximum number of listed chunks: over a month of recording.
+const CHUNKS_MAX: usize = 3_000_000;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
+/// A failure that lasts this long appears in `EgressInfo`.
+const WARN_AFTER: Duration = Duration::from_secs(1);
+
+trait Objects: ObjectStore + MultipartStore {}
+impl<T: ObjectStore + MultipartStore> Objects for T {}
+
+pub(super) struct Bucket {
+    egress: Egress,
+    objects: Arc<dyn Objects>,
+    /// The URL that precedes a key in LiveKit's `location`.
+    url: String,
+    /// The folder of the temporary objects.
+    temporary: Path,
+    /// The tags and metadata of final files.
+    options: PutOptions,
+    may_be_write_only: bool,
+    /// Set once the store has been down for too long. Later requests get one attempt.
+    has_timed_out: AtomicBool,
+}
+
+impl From<Failure> for ApiError {
+    fn from(failure: Failure) -> Self {
+        Self::new(
+            if failure.is_permanent {
+                Code::InvalidArgument
+            } else {
+                Code::Unavailable
+            },
+            failure.to_string(),
+        )
+    }
+}
+
+fn invalid(what: &str) -> ApiError {
+    ApiError::new(
+        Code::InvalidArgument,
+        format!("invalid {what} for the store"),
+    )
+}
+
+fn key(filename: &str) -> Result<Path, ApiError> {
+    Path::parse(filename).or(Err(invalid("filepath")))
+}
+
+/// Returns `text` if it can be part of a host name.
+fn name<'a>(text: &'a str, what: &str) -> Result<&'a str, ApiError> {
+    let is_name = (1..256).contains(&text.len())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    is_name.then_some(text).ok_or_else(|| invalid(what))
+}
+
+/// Returns the URL of a bucket at `endpoint`.
+fn s3_url(store: &S3Upload, endpoint: &str) -> Result<String, ApiError> {
+    let bucket = name(&store.bucket, "bucket")?;
+    let scheme = if endpoint.contains("://") {
+        ""
+    } else {
+        "https://"
+    };
+    let url = Url::parse(&format!("{scheme}{endpoint}"))
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https"))
+        .ok_or_else(|| invalid("endpoint"))?;
+    let rest = url[url::Position::BeforeHost..url::Position::AfterPath].trim_end_matches('/');
+    // No certificate covers a bucket with a dot as a subdomain.
+    let text = if store.force_path_style
+        || bucket.contains('.')
+        || !matches!(url.host(), Some(Host::Domain(_)))
+    {
+        format!("{}://{rest}/{bucket}", url.scheme())
+    } else {
+        format!("{}://{bucket}.{rest}", url.scheme())
+    };
+    (text.len() < 1024 && text.parse::<http::Uri>().is_ok() && Url::parse(&text).is_ok())
+        .then_some(text)
+        .ok_or_else(|| invalid("endpoint"))
+}
+
+/// Returns the builder, the URL for locations, and the options of final files.
+fn s3(store: &S3Upload) -> Result<(AmazonS3Builder, String, PutOptions), ApiError> {
+    let or = |given: &str, default: &str| if given.is_empty() { default } else { given }.to_owned();
+    let region = or(&store.region, "us-east-1");
+    let amazon = format!("s3.{}.amazonaws.com", name(&region, "region")?);
+    let mut headers = [
+        &store.access_key,
+        &store.session_token,
+        &store.content_disposition,
+    ]
+    .into_iter()
+    .chain(store.metadata.values());
+    if headers.any(|value| value.contains(char::is_control)) {
+        return Err(invalid("credentials or metadata"));
+    }
+    let mut builder = AmazonS3Builder::new()
+        .with_endpoint(s3_url(store, &or(&store.endpoint, &amazon))?)
+        // This only says that the endpoint includes the bucket.
+        .with_virtual_hosted_style_request(true)
+        .with_disable_bulk_delete(true)
+        .with_region(region)
+        .with_bucket_name(&store.bucket)
+        .with_access_key_id(&store.access_key)
+        .with_secret_access_key(&store.secret);
+    if !store.session_token.is_empty() {
+        builder = builder.with_token(&store.session_token);
+    }
+    let mut options = PutOptions::default();
+    for (key, value) in url::form_urlencoded::parse(store.tagging.as_bytes()) {
+        options.tags.push(&key, &value);
+    }
+    for (key, value) in &store.metadata {
+        options.attributes.insert(
+            Attribute::Metadata(name(key, "metadata key")?.to_owned().into()),
+            value.clone().into(),
+        );
+    }
+    options.attributes.insert(
+        Attribute::ContentDisposition,
+        or(&store.content_disposition, "inline").into(),
+    );
+    Ok((
+        builder,
+        s3_url(store, &or(&store.endpoint, "s3.amazonaws.com"))?,
+        options,
+    ))
+}
+
+impl Bucket {
+    pub(super) fn new(egress: Egress, store: &Store, temporary: &str) -> Result<Self, ApiError> {
+        // A builder's error may quote the credentials.
+        fn shared(built: object_store::Result<impl Objects>) -> Result<Arc<dyn Objects>, ApiError> {
+            Ok(Arc::new(built.or(Err(invalid("credentials")))?))
+        }
+        let http = egress.node.http.clone();
+        let once = RetryConfig {
+            max_retries: 0,
+            ..RetryConfig::default()
+        };
+        let (objects, url, options) = match store {
+            Store::S3(store) => {
+                let (builder, url, options) = s3(store)?;
+                (
+                    shared(builder.with_http_connector(http).with_retry(once).build())?,
+                    url,
+                    options,
+                )
+            }
+            Store::Gcs(store) => {
+                let builder = GoogleCloudStorageBuilder::new()
+                    .with_bucket_name(name(&store.bucket, "bucket")?)
+                    .with_service_account_key(&store.credentials)
+                    .with_disable_bulk_delete(true);
+                (
+                    shared(builder.with_http_connector(http).with_retry(once).build())?,
+                    format!("https://{}.storage.googleapis.com", store.bucket),
+                    PutOptions::default(),
+                )
+            }
+            Store::Azure(store) => {
+                let builder = MicrosoftAzureBuilder::new()
+                    .with_account(name(&store.account_name, "account_name")?)
+                    .with_container_name(name(&store.container_name, "container_name")?)
+                    .with_access_key(&store.account_key);
+                (
+                    shared(builder.with_http_connector(http).with_retry(once).build())?,
+                    format!(
+                        "https://{}.blob.core.windows.net/{}",
+                        store.account_name, store.container_name
+                    ),
+                    PutOptions::default(),
+                )
+            }
+        };
+        Ok(Self {
+            egress,
+            objects,
+            url,
+            temporary: key(temporary)?,
+            options,
+            may_be_write_only: !matches!(store, Store::Azure(_)),
+            has_timed_out: AtomicBool::new(false),
+        })
+    }
+
+    async fn repeat<T, F: Future<Output = object_store::Result<T>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T, Failure> {
+        let begun = Instant::now();
+        let mut warning = None;
+        loop {
+            let failure = match request().await.map_err(|error| Failure::of(&error)) {
+                Err(failure) if !failure.is_permanent => failure,
+                result => {
+                    warning
+                        .into_iter()
+                        .for_each(|text| self.egress.report(Change::Clear(text)));
+                    return result;
+                }
+            };
+            if begun.elapsed() > self.egress.node.runner.config.recording.store_timeout
+                || self.has_timed_out.load(Ordering::Relaxed)
+            {
+                self.has_timed_out.store(true, Ordering::Relaxed);
+                return Err(failure);
+            }
+            if begun.elapsed() > WARN_AFTER && warning.is_none() {
+                tracing::warn!(%failure, "a recording waits for its store");
+                self.egress.report(Change::Warn(
+                    warning.insert(format!("{failure}; retrying")).clone(),
+                ));
+            }
+            tokio::time::sleep(begun.elapsed().clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
+        }
+    }
+
+    /// Whether the credentials may list, read and delete temporary objects.
+    pub(super) async fn can_join(&self) -> Result<bool, ApiError> {
+        let absent = self.temporary.clone().join("check");
+        let checked = async {
+            self.repeat(|| async { self.objects.list(Some(&absent)).try_next().await })
+                .await?;
+            self.repeat(|| async { unless_absent(self.objects.get(&absent).await) })
+                .await?;
+            self.delete(absent.clone()).await
+        };
+        match checked.await {
+            Err(failure)
+                if self.may_be_write_only && failure.status == Some(StatusCode::FORBIDDEN) =>
+            {
+                Ok(false)
+            }
+            result => Ok(result.map(|()| true)?),
+        }
+    }
+
+    fn chunk_key(&self, name: ChunkName) -> Path {
+        self.temporary.clone().join(name.to_string())
+    }
+
+    pub(super) async fn put_chunk(&self, name: ChunkName, bytes: Bytes) -> Result<(), ApiError> {
+        let key = self.chunk_key(name);
+        self.repeat(|| self.objects.put(&key, bytes.clone().into()))
+            .await?;
+        Ok(())
+    }
+
+    pub(super) async fn get_chunk(&self, name: ChunkName) -> Result<Bytes, ApiError> {
+        let key = self.chunk_key(name);
+        Ok(self
+            .repeat(|| async { self.objects.get(&key).await?.bytes().await })
+            .await?)
+    }
+
+    /// Returns the names in order.
+    pub(super) async fn list_chunks(&self) -> Result<Vec<ChunkName>, ApiError> {
+        let parse = |object: object_store::ObjectMeta| {
+            std::future::ready(Ok(object.location.filename().and_then(ChunkName::parse)))
+        };
+        let mut names: Vec<_> = self
+            .repeat(|| {
+                self.objects
+                    .list(Some(&self.temporary))
+                    .take(CHUNKS_MAX)
+                    .try_filter_map(parse)
+                    .try_collect()
+            })
+            .await?;
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    pub(super) async fn delete_chunks(&self) -> Result<(), ApiError> {
+        let names = stream::iter(self.list_chunks().await?).map(Ok);
+        Ok(names
+            .try_for_each_concurrent(REQUESTS_MAX, |name| self.delete(self.chunk_key(name)))
+            .await?)
+    }
+
+    async fn delete(&self, key: Path) -> Result<(), Failure> {
+        self.repeat(|| async { unless_absent(self.objects.delete(&key).await) })
+            .await
+    }
+
+    /// Prepares the upload of a final file.
+    pub(super) fn upload(
+        &self,
+        filename: &str,
+        content_type: &'static str,
+    ) -> Result<Upload<'_>, ApiError> {
+        let mut options = self.options.clone();
+        options
+            .attributes
+            .insert(Attribute::ContentType, content_type.into());
+        Ok(Upload {
+            bucket: self,
+            key: key(filename)?,
+            options,
+            id: None,
+            parts: Vec::new(),
+            buffer: Vec::new(),
+        })
+    }
+}
+
+/// Takes "not found" as a success.
+fn unless_absent<T>(result: object_store::Result<T>) -> object_store::Result<()> {
+    match result {
+        Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+        Err(error) if Failure::of(&error).status == Some(StatusCode::NOT_FOUND) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// One object, in parts if it is large. Dropping it aborts the upload.
+pub(super) struct Upload<'a> {
+    bucket: &'a Bucket,
+    key: Path,
+    options: PutOptions,
+    id: Option<MultipartId>,
+    parts: Vec<PartId>,
+    buffer: Vec<u8>,
+}
+
+impl Upload<'_> {
+    /// Starts the multipart upload, unless it has started.
+    pub(super) async fn begin(&mut self) -> Result<MultipartId, ApiError> {
+        if let Some(id) = &self.id {
+            return Ok(id.clone());
+        }
+        let PutOptions {
+            tags, attributes, ..
+        } = self.options.clone();
+        let options = PutMultipartOptions {
+            tags,
+            attributes,
+            ..Default::default()
+        };
+        let id = self
+            .bucket
+            .repeat(|| async {
+                match self
+                    .bucket
+                    .objects
+                    .create_multipart_opts(&self.key, options.clone())
+                    .await
+                {
+                    Err(object_store::Error::NotSupported { .. }) => {
+                        self.bucket.objects.create_multipart(&self.key).await
+                    }
+                    result => result,
+                }
+            })
+            .await?;
+        Ok(self.id.insert(id).clone())
+    }
+
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), ApiError> {
+        self.buffer.extend_from_slice(bytes);
+        while self.buffer.len() > PART_BYTES {
+            self.put_part(PART_BYTES).await?;
+        }
+        Ok(())
+    }
+
+    async fn put_part(&mut self, length: usize) -> Result<(), ApiError> {
+        let id = self.begin().await?;
+        let rest = self.buffer.split_off(length);
+        let bytes = Bytes::from(std::mem::replace(&mut self.buffer, rest));
+        let part = self
+            .bucket
+            .repeat(|| {
+                self.bucket
+                    .objects
+                    .put_part(&self.key, &id, self.parts.len(), bytes.clone().into())
+            })
+            .await?;
+        self.parts.push(part);
+        Ok(())
+    }
+
+    /// Returns the object's size and location.
+    pub(super) async fn complete(mut self) -> Result<(u64, String), ApiError> {
+        let bucket = self.bucket;
+        let size = self.parts.len() * PART_BYTES + self.buffer.len();
+        if let Some(id) = self.id.clone() {
+            self.put_part(self.buffer.len()).await?;
+            bucket
+                .repeat(|| {
+                    bucket
+                        .objects
+                        .complete_multipart(&self.key, &id, self.parts.clone())
+                })
+                .await?;
+            self.id = None;
+        } else {
+            let bytes = Bytes::from(std::mem::take(&mut self.buffer));
+            bucket
+                .repeat(|| {
+                    bucket
+                        .objects
+                        .put_opts(&self.key, bytes.clone().into(), self.options.clone())
+                })
+                .await?;
+        }
+        Ok((size as u64, format!("{}/{}", bucket.url, self.key)))
+    }
+}
+
+impl Drop for Upload<'_> {
+    fn drop(&mut self) {
+        if let Some((id, runtime)) = self
+            .id
+            .take()
+            .zip(tokio::runtime::Handle::try_current().ok())
+        {
+            let objects = self.bucket.objects.clone();
+            let key = self.key.clone();
+            runtime.spawn(async move { objects.abort_multipart(&key, &id).await });
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Assembles video frames from RTP packets in order. After a loss, it waits for a key frame.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use flotilla_media::codec::{self, Codec};
+use rtc_rtp::codec::h264::H264Packet;
+use rtc_rtp::codec::vp8::Vp8Packet;
+use rtc_rtp::codec::vp9::Vp9Packet;
+use rtc_rtp::packetizer::Depacketizer as _;
+use shiguredo_mp4::bitstream::h264::{LengthSize, parse_length_prefixed_nal_units};
+
+use crate::container::{Format, Frame};
+use crate::jitter::Packet;
+
+/// Maximum number of packets in a frame: about 5 MB.
+const PACKETS_MAX: usize = 4096;
+/// Maximum number of frames in a VP9 superframe.
+const LAYERS_MAX: usize = 8;
+
+#[derive(Debug, Default)]
+pub(crate) struct Depacketizer {
+    packets: Vec<Packet>,
+    /// Whether all frames since the last key frame were complete.
+    pub(crate) is_decodable: bool,
+}
+
+impl Depacketizer {
+    /// Returns the frame that `packet` completes.
+    pub(crate) fn push(
+        &mut self,
+        format: Format,
+        packet: Packet,
+        follows_loss: bool,
+    ) -> Option<Frame> {
+        if follows_loss || self.packets.len() >= PACKETS_MAX {
+            *self = Self::default();
+        }
+        if packet.payload.is_empty() {
+            return None;
+        }
+        let Packet { marker, time, .. } = packet;
+        self.packets.push(packet);
+        if !marker {
+            return None;
+        }
+        let data = catch_unwind(AssertUnwindSafe(|| assemble(format, &self.packets)))
+            .ok()
+            .flatten();
+        // Some senders mark parameter sets as if they were a frame.
+        if format == Format::H264
+            && self.packets.len() < LAYERS_MAX
+            && data.as_ref().is_some_and(|data| !has_slice(data))
+        {
+            return None;
+        }
+        self.packets.clear();
+        let frame = data.map(|data| Frame {
+            time,
+            is_key: format.is_key_frame(&data),
+            data: data.into(),
+        });
+        let frame = frame.filter(|frame| frame.is_key || self.is_decodable);
+        self.is_decodable = frame.is_some();
+        frame
+    }
+}
+
+/// Whether H.264 data has a NAL unit of the types 1 to 5.
+fn has_slice(data: &[u8]) -> bool {
+    let units = parse_length_prefixed_nal_units(data, LengthSize::FourBytes).unwrap_or_default();
+    units.iter().any(|unit| {
+        unit.data
+            .first()
+            .is_some_and(|header| matches!(header & 0x1f, 1..=5))
+    })
+}
+
+fn assemble(format: Format, packets: &[Packet]) -> Option<Vec<u8>> {
+    let mut data = Vec::new();
+    let mut layers: Vec<u32> = Vec::new();
+    let mut h264 = H264Packet::default();
+    h264.is_avc = true;
+    if format == Format::Vp8
+        && !codec::inspect(Codec::Vp8, &packets.first()?.payload)
+            .ok()?
+            .is_frame_start
+    {
+        return None;
+    }
+    for Packet { payload, .. } in packets {
+        data.extend_from_slice(&match format {
+            Format::Vp9 => {
+                let mut descriptor = Vp9Packet::default();
+                let part = descriptor.depacketize(payload).ok()?;
+                layers.extend(descriptor.b.then_some(0));
+                *layers.last_mut()? += part.len() as u32;
+                part
+            }
+            // The library refuses the shortest NAL units, such as delimiters. MP4 needs none of them.
+            Format::H264 if payload.len() <= 2 => continue,
+            Format::H264 => h264.depacketize(payload).ok()?,
+            _ => Vp8Packet::default().depacketize(payload).ok()?,
+        });
+    }
+    // The superframe index of the VP9 bitstream, annex B, with sizes of four bytes.
+    if (2..=LAYERS_MAX).contains(&layers.len()) {
+        let marker = 0b1101_1000 | (layers.len() as u8 - 1);
+        data.push(marker);
+        data.extend(layers.iter().flat_map(|size| size.to_le_bytes()));
+        data.push(marker);
+    }
+    (layers.len() <= LAYERS_MAX).then_some(data)
+}

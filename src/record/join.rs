@@ -1,0 +1,136 @@
+//! Joins the stored chunks of all parts into one file, without decoding.
+//!
+//! Each part keeps its place in time. Where two overlap, the later one wins, because the earlier node may have been cut off.
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::container::{Demuxer, Format, FormatError, Frame, Muxer};
+
+/// A longer gap between parts shrinks to this, in milliseconds. That bounds the silence that one call produces.
+const GAP_MS_MAX: u64 = 3_600_000;
+
+/// The name of a stored chunk. Names sort in the order of the media, as values and as text.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ChunkName {
+    /// The start of its part, in milliseconds since 1970.
+    pub start_ms: u64,
+    /// Its number within that part, from 0.
+    pub index: u32,
+    /// The length of the part with this chunk, in milliseconds.
+    pub duration_ms: u32,
+}
+
+impl ChunkName {
+    /// Reads what `Display` writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (start, rest) = text
+            .split_once('-')
+            .filter(|(start, _)| start.len() == 13)?;
+        let (index, duration) = rest.split_once('-')?;
+        Some(Self {
+            start_ms: start.parse().ok()?,
+            index: index.parse().ok()?,
+            duration_ms: duration.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for ChunkName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{:013}-{:08}-{}",
+            self.start_ms, self.index, self.duration_ms
+        )
+    }
+}
+
+/// Writes one file from chunks in the order of their names.
+pub struct Joiner {
+    format: Format,
+    /// The starts of all parts, in milliseconds since 1970.
+    starts: Vec<u64>,
+    muxer: Box<dyn Muxer>,
+    /// The start of the current part, and its reader.
+    part: Option<(u64, Box<dyn Demuxer>)>,
+    /// The ticks by which gaps have shrunk.
+    skipped: i64,
+    /// Number of chunks that could not be read.
+    pub damaged: u32,
+}
+
+impl Joiner {
+    /// Returns `None` unless the sorted `names` include the beginning of a part.
+    pub fn new(format: Format, names: &[ChunkName]) -> Option<Self> {
+        let starts: Vec<_> = names
+            .iter()
+            .filter(|name| name.index == 0)
+            .map(|name| name.start_ms)
+            .collect();
+        let last = names.last()?;
+        let duration =
+            Duration::from_millis(last.start_ms - starts.first()? + u64::from(last.duration_ms));
+        Some(Self {
+            format,
+            starts,
+            muxer: format.muxer(Some(duration)),
+            part: None,
+            skipped: 0,
+            damaged: 0,
+        })
+    }
+
+    /// Returns the time of the first sample, in milliseconds since 1970.
+    pub fn start_ms(&self) -> u64 {
+        self.starts[0]
+    }
+
+    /// Returns the length of the file so far.
+    pub fn duration(&self) -> Duration {
+        self.format.duration(self.muxer.end())
+    }
+
+    /// Returns the next bytes of the file. A damaged chunk is counted and left out.
+    ///
+    /// # Errors
+    /// The container cannot hold a frame.
+    pub fn add(&mut self, name: ChunkName, chunk: Bytes) -> Result<Vec<u8>, FormatError> {
+        if name.index == 0 {
+            self.part = Some((name.start_ms, self.format.demuxer()));
+        }
+        let part = self
+            .part
+            .as_mut()
+            .filter(|(start_ms, _)| *start_ms == name.start_ms);
+        let Some(frames) = part.and_then(|(_, demuxer)| demuxer.read(chunk).ok()) else {
+            self.damaged += 1;
+            return Ok(Vec::new());
+        };
+        let ticks = |ms: u64| ms as i64 * self.format.ticks_per_ms();
+        let offset = ticks(name.start_ms - self.start_ms());
+        let next = self.starts.iter().find(|start| **start > name.start_ms);
+        let length = next.map_or(i64::MAX, |next| ticks(next - name.start_ms));
+        let gap = frames.first().map_or(0, |first| {
+            offset.saturating_add(first.time) - self.muxer.end()
+        });
+        self.skipped = self.skipped.max(gap - ticks(GAP_MS_MAX));
+        for frame in frames.into_iter().filter(|frame| frame.time < length) {
+            self.muxer.write(Frame {
+                time: (offset - self.skipped).saturating_add(frame.time),
+                ..frame
+            })?;
+        }
+        self.muxer.take(false)
+    }
+
+    /// Returns the last bytes of the file.
+    ///
+    /// # Errors
+    /// The container cannot hold a frame.
+    pub fn finish(&mut self) -> Result<Vec<u8>, FormatError> {
+        self.muxer.take(true)
+    }
+}

@@ -1,0 +1,428 @@
+//! The decisions of an egress that nodes record: its start, its tracks, and each change of its `EgressInfo`.
+//!
+//! `flotilla-node` reports each [`Change`]. [`apply`] turns it into a compare-and-set, which fences a previous node.
+
+use std::collections::BTreeMap;
+
+use flotilla_model::command::{Command, Join, Rehome, Rejection};
+use flotilla_model::id::{NodeId, ParticipantSid, TrackSid, UnixMillis};
+use flotilla_model::operation::{Operation, OperationCommand};
+use flotilla_model::participant::Participant;
+use flotilla_model::permission::Permission;
+use flotilla_model::recording::{RecordedTrack, Recording};
+use flotilla_model::room::Room;
+use flotilla_model::routing::is_subscribed;
+use flotilla_model::track::{Encryption, Kind, Track};
+use livekit_protocol as proto;
+use proto::EgressStatus as Status;
+use proto::participant_info::Kind as ParticipantKind;
+pub use proto::{EgressInfo, FileInfo};
+
+pub use super::info_of;
+use super::{find, record};
+use crate::api::step::{Context, Step, Steps};
+use crate::api::{ApiError, Code};
+use crate::convert::nanos;
+use crate::session::CommitError;
+
+mod names;
+mod plan;
+
+pub use names::{check_path, next_part, sibling};
+pub(super) use plan::ABILITIES;
+use plan::Refusal;
+pub use plan::{
+    AudioMixing, AzureBlobUpload, BITRATE_BPS, Content, GcpUpload, Plan, S3Upload, Store,
+};
+
+/// Maximum number of tracks in a mix. Muted ones give way first.
+const TRACKS_MAX: usize = 128;
+
+/// A step in the life of a recording.
+#[derive(Clone, Debug)]
+pub enum Change {
+    /// This node is responsible from now on.
+    Node(NodeId),
+    /// The track of a track egress has appeared.
+    Track(RecordedTrack),
+    /// The new value of [`Recording::channels`].
+    Channels(BTreeMap<TrackSid, bool>),
+    /// A file has begun, or is complete and has a size. A previous node may report this too.
+    File(FileInfo),
+    /// A problem with which the recording continues.
+    Warn(String),
+    /// That problem is over.
+    Clear(String),
+    /// The recording takes no more media, for one of LiveKit's end reasons.
+    End(&'static str),
+    /// The same, for an error. The first one stays.
+    Fail(ApiError),
+    /// All is stored. The text is the manifest's location, or empty.
+    Finish(String),
+}
+
+/// Returns the command that gives `info`, with its credentials, to a node.
+pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, Refusal> {
+    let config = &context.config.recording;
+    if config.workers_only {
+        return Err("`recording.workers_only` is set");
+    }
+    let plan = Plan::of(info.request.clone())?;
+    if plan.store.is_none() && config.directory.is_none() {
+        return Err("it has no store, and `recording.directory` is not set");
+    }
+    let room = context
+        .state
+        .rooms
+        .get(&flotilla_model::id::RoomName::from(info.room_name.as_str()))
+        .ok_or("it has no room")?;
+    let track = plan
+        .find_track(room)
+        .or(Err("its track has another codec"))?;
+    let mut started = EgressInfo {
+        started_at: nanos(context.now),
+        updated_at: nanos(context.now),
+        source_type: proto::EgressSourceType::Sdk.into(),
+        ..info.clone()
+    };
+    if track.is_some() || matches!(plan.content, Content::Mix(..)) {
+        name_file(&plan, &mut started, track.as_ref());
+    }
+    let mut egress = record(context, &started);
+    let node = *context
+        .state
+        .free_recording_nodes(&egress, config.max_per_node)
+        .first()
+        .ok_or("all have reached `recording.max_per_node`")?;
+    egress.recording = Some(Box::new(Recording {
+        node,
+        request: context.config.cipher.seal(info),
+        room: room.sid.clone(),
+        track,
+        channels: BTreeMap::new(),
+        file_nodes: Vec::new(),
+    }));
+    let pending = context
+        .state
+        .operation(&egress.id)
+        .map(|pending| pending.written_at);
+    Ok(Command::Operation(OperationCommand::Replace(
+        egress.into(),
+        pending,
+    )))
+}
+
+fn name_file(plan: &Plan, info: &mut EgressInfo, track: Option<&RecordedTrack>) {
+    info.file_results = vec![FileInfo {
+        filename: plan.filename(info, track),
+        ..FileInfo::default()
+    }];
+    copy_result(info);
+}
+
+#[expect(deprecated, reason = "backends still read the single result")]
+fn copy_result(info: &mut EgressInfo) {
+    info.result = info
+        .file_results
+        .first()
+        .cloned()
+        .map(proto::egress_info::Result::File);
+}
+
+/// Handles `StopEgress`. The recording's node sees the new status.
+pub(super) fn stop(context: Context<'_>, id: String) -> Steps<EgressInfo> {
+    let egress = find(context, &id)?;
+    let Some(stopped) = changed(context, egress, &Change::End("StopEgress API")) else {
+        return Ok(Step::Done(info_of(egress)));
+    };
+    let info = info_of(&stopped);
+    Step::try_propose(replace(egress, stopped), |_, result| match result {
+        Ok(()) => Ok(Step::Done(info)),
+        Err(CommitError::Rejected(Rejection::ConcurrentChange)) => {
+            Step::wait(std::time::Duration::from_millis(20), |context| {
+                stop(context, id)
+            })
+        }
+        Err(error) => Err(ApiError::from(&error)),
+    })
+}
+
+/// Returns the command for a change by this node. `None` if it changes nothing, or another node is responsible.
+pub fn apply(context: Context<'_>, egress: &Operation, change: &Change) -> Option<Command> {
+    if context.state.recording_node(egress) != Some(context.config.node)
+        && !matches!(change, Change::File(_) | Change::Clear(_))
+    {
+        return None;
+    }
+    Some(replace(egress, changed(context, egress, change)?))
+}
+
+fn replace(old: &Operation, new: Operation) -> Command {
+    Command::Operation(OperationCommand::Replace(new.into(), Some(old.written_at)))
+}
+
+fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<Operation> {
+    let mut recording = egress.recording.clone()?;
+    let before = info_of(egress);
+    let mut info = before.clone();
+    match change {
+        Change::Node(node) => recording.node = *node,
+        Change::Track(track) => name_file(
+            &Plan::open(context, &recording).ok()?,
+            &mut info,
+            Some(recording.track.insert(track.clone())),
+        ),
+        Change::Channels(channels) => recording.channels.clone_from(channels),
+        Change::File(file) => {
+            if add_file(&mut info, file) && file.location.starts_with('/') {
+                recording.file_nodes.push(context.config.node);
+            }
+        }
+        Change::Warn(text) if info.error_code == 0 => info.error.clone_from(text),
+        Change::Clear(text) if info.error_code == 0 && info.error == *text => info.error.clear(),
+        Change::End(reason) => end(&mut info, reason),
+        Change::Fail(error) if info.error_code == 0 => {
+            end(&mut info, "Failure");
+            info.error.clone_from(&error.msg);
+            info.error_code = error.status().into();
+        }
+        Change::Warn(_) | Change::Clear(_) | Change::Fail(_) => {}
+        Change::Finish(manifest) => {
+            info = EgressInfo {
+                manifest_location: manifest.clone(),
+                ..finished(info, context.now)
+            };
+            for (file, node) in info.file_results.iter().zip(&recording.file_nodes) {
+                info.details += &format!("; {} is on node {node}", file.filename);
+            }
+        }
+    }
+    copy_result(&mut info);
+    let mut new = egress.clone();
+    if info != before {
+        info.updated_at = nanos(context.now).max(before.updated_at + 1);
+        new = record(context, &info);
+    }
+    new.recording = new.stage.is_open().then_some(recording);
+    (new != *egress).then_some(new)
+}
+
+/// Stores a file's result, and returns whether that file has just begun.
+fn add_file(info: &mut EgressInfo, file: &FileInfo) -> bool {
+    if info.status() == Status::EgressStarting {
+        info.set_status(Status::EgressActive);
+    }
+    let Some(known) = info
+        .file_results
+        .iter_mut()
+        .find(|known| known.filename == file.filename)
+    else {
+        info.file_results.push(file.clone());
+        return true;
+    };
+    let has_begun = known.started_at == 0;
+    if has_begun || file.size > 0 {
+        known.clone_from(file);
+    }
+    has_begun
+}
+
+fn end(info: &mut EgressInfo, reason: &str) {
+    if info.status() != Status::EgressEnding {
+        info.set_status(Status::EgressEnding);
+        info.details = format!("End reason: {reason}");
+    }
+}
+
+/// Returns `info` with its final status, and with only the files that are stored.
+pub fn finished(mut info: EgressInfo, now: UnixMillis) -> EgressInfo {
+    let is_stored = |file: &FileInfo| !file.location.is_empty();
+    if info.error.is_empty()
+        && info
+            .file_results
+            .iter()
+            .any(|file| file.started_at != 0 && !is_stored(file))
+    {
+        info.error = "a part of the recording was lost with its node".to_owned();
+    }
+    info.file_results.retain(is_stored);
+    info.ended_at = nanos(now);
+    let (status, code) = match (info.error_code, info.file_results.len(), &*info.error) {
+        (0, 1.., _) => (Status::EgressComplete, 0),
+        (0, 0, "") => {
+            info.error = "Start signal not received".to_owned();
+            (Status::EgressAborted, 412)
+        }
+        (0, ..) => (Status::EgressFailed, 412),
+        (code, ..) => (Status::EgressFailed, code),
+    };
+    EgressInfo {
+        status: status.into(),
+        error_code: code,
+        ..info
+    }
+}
+
+/// Returns the next command that makes the recorder an active participant on `home`, if it needs one.
+pub fn enter(
+    context: Context<'_>,
+    egress: &Operation,
+    home: NodeId,
+    new_sid: ParticipantSid,
+) -> Option<Command> {
+    let room = context.state.recorded_room(egress)?.name.clone();
+    let identity = egress.id.as_str().into();
+    match context.state.recorder(egress) {
+        Some(me) if me.home != home => Some(Command::Rehome {
+            moves: vec![Rehome {
+                room,
+                identity,
+                sid: me.sid.clone(),
+                epoch: me.epoch,
+                home,
+            }],
+        }),
+        Some(me) => me.needs_activation().then(|| Command::Activate {
+            room,
+            identity,
+            sid: me.sid.clone(),
+        }),
+        None => Some(Command::Join(Box::new(Join {
+            room,
+            identity,
+            home,
+            sid: new_sid,
+            kind: ParticipantKind::Egress.into(),
+            permission: Permission {
+                can_subscribe: true,
+                can_publish: false,
+                can_publish_data: false,
+                hidden: true,
+                recorder: true,
+                can_publish_sources: Default::default(),
+                can_update_metadata: false,
+                agent: false,
+                can_subscribe_metrics: false,
+                can_manage_agent_session: None,
+            },
+            token_issued_at: UnixMillis(egress.started_at_ns as u64 / 1_000_000),
+            // A relay carries only what a subscriber on its node requests.
+            auto_subscribe: true,
+            create: None,
+            name: String::new(),
+            metadata: String::new(),
+            attributes: BTreeMap::new(),
+            kind_details: Vec::new(),
+            client: Default::default(),
+            setup: None,
+            owner: None,
+            audience_after: None,
+        }))),
+    }
+}
+
+/// The tracks that a recording takes now.
+#[derive(Debug, Default)]
+pub struct Selection<'a> {
+    /// Each with its lower-case MIME type. With two channels, the flag says whether it is on the right one.
+    pub tracks: Vec<(&'a Track, &'a str, Option<bool>)>,
+    /// Why a track is left out.
+    pub problem: Option<String>,
+}
+
+fn mime_of(track: &Track) -> Option<&str> {
+    Some(track.codecs.first()?.mime.as_str()).filter(|mime| !mime.is_empty())
+}
+
+impl Plan {
+    /// Decrypts the request of a recording.
+    ///
+    /// # Errors
+    /// This node lacks the cluster secret of the request, or its version cannot record it.
+    pub fn open(context: Context<'_>, recording: &Recording) -> Result<Self, ApiError> {
+        let info: EgressInfo = context.open("the egress", &recording.request)?;
+        Self::of(info.request).map_err(|why| {
+            ApiError::new(
+                Code::Unimplemented,
+                format!("this node cannot continue the egress, because {why}"),
+            )
+        })
+    }
+
+    /// Returns the track of a track egress, once its codec is negotiated.
+    ///
+    /// # Errors
+    /// Nodes do not record that codec.
+    pub fn find_track(&self, room: &Room) -> Result<Option<RecordedTrack>, ApiError> {
+        if let Content::Track(sid) = &self.content
+            && let Some((publisher, track)) = room.track(sid)
+            && track.announced
+            && let Some(mime) = mime_of(track)
+        {
+            names::extension(mime).ok_or_else(|| {
+                ApiError::new(
+                    Code::InvalidArgument,
+                    format!("{mime} is not supported. {ABILITIES}"),
+                )
+            })?;
+            return Ok(Some(RecordedTrack {
+                publisher: publisher.identity.clone(),
+                source: track.source,
+                mime: mime.to_owned(),
+            }));
+        }
+        Ok(None)
+    }
+
+    /// Chooses the tracks for `recorder`, and updates the alternating `channels`. A new track gets the emptier one.
+    pub fn select<'a>(
+        &self,
+        room: &'a Room,
+        recorder: &Participant,
+        channels: &mut BTreeMap<TrackSid, bool>,
+    ) -> Selection<'a> {
+        let mut wanted: Vec<_> = room
+            .tracks()
+            .filter(|(publisher, track)| {
+                is_subscribed(recorder, publisher, track)
+                    && match &self.content {
+                        Content::Mix(..) => track.kind == Kind::Audio,
+                        Content::Track(sid) => track.sid == *sid,
+                    }
+            })
+            .collect();
+        wanted.sort_by_key(|(publisher, track)| (track.muted, publisher.joined_at));
+        channels.retain(|sid, _| room.track(sid).is_some());
+        let mut selection = Selection::default();
+        for (publisher, track) in wanted {
+            let Some(mime) = mime_of(track) else {
+                continue;
+            };
+            if track.encryption != Encryption::None {
+                selection.problem = Some(format!(
+                    "track {} is end-to-end encrypted, and cannot be recorded",
+                    track.sid
+                ));
+            } else if selection.tracks.len() < TRACKS_MAX {
+                let is_left_fuller =
+                    2 * channels.values().filter(|is_right| **is_right).count() < channels.len();
+                selection.tracks.push((
+                    track,
+                    mime,
+                    match self.content {
+                        Content::Mix(AudioMixing::DualChannelAgent, _) => {
+                            Some(publisher.kind != ParticipantKind::Agent as i32)
+                        }
+                        Content::Mix(AudioMixing::DualChannelAlternate, _) => {
+                            Some(*channels.entry(track.sid.clone()).or_insert(is_left_fuller))
+                        }
+                        _ => None,
+                    },
+                ));
+            } else if !track.muted {
+                selection.problem = Some(format!("only {TRACKS_MAX} tracks are mixed at once"));
+            }
+        }
+        selection
+    }
+}

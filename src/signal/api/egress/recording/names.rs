@@ -1,0 +1,209 @@
+//! LiveKit's names for a recording's files, and its manifest.
+
+use flotilla_model::recording::RecordedTrack;
+use livekit_protocol::{EgressInfo, TrackSource};
+use serde_json::json;
+
+use super::{Content, Plan};
+use crate::api::{ApiError, ensure};
+
+/// The extensions that the right one replaces.
+const EXTENSIONS: [&str; 9] = [
+    "raw", "ogg", "mp3", "ivf", "mp4", "ts", "webm", "m3u8", "jpeg",
+];
+/// Maximum length of a path. S3 permits 1024 bytes, also for temporary objects.
+const PATH_BYTES_MAX: usize = 950;
+
+/// Returns the extension for a track's lower-case MIME type, if nodes record that codec.
+pub(super) fn extension(mime: &str) -> Option<&'static str> {
+    match mime {
+        "audio/opus" | "audio/pcmu" | "audio/pcma" => Some("ogg"),
+        "video/vp8" | "video/vp9" => Some("webm"),
+        "video/h264" => Some("mp4"),
+        _ => None,
+    }
+}
+
+fn kind_and_source(track: &RecordedTrack) -> (String, String) {
+    let source = TrackSource::try_from(track.source as i32).unwrap_or_default();
+    (
+        track.mime.split('/').next().unwrap_or_default().to_owned(),
+        source.as_str_name().to_lowercase(),
+    )
+}
+
+impl Plan {
+    /// Expands the requested path. Times are in UTC.
+    pub(super) fn filename(&self, info: &EgressInfo, track: Option<&RecordedTrack>) -> String {
+        let time = chrono::DateTime::from_timestamp_nanos(info.started_at);
+        let mut values = vec![
+            ("room_name", info.room_name.clone()),
+            ("room_id", info.room_id.clone()),
+            ("time", time.format("%Y-%m-%dT%H%M%S").to_string()),
+            ("utc", time.format("%Y%m%d%H%M%S%3f").to_string()),
+        ];
+        if let (Content::Track(sid), Some(track)) = (&self.content, track) {
+            let (kind, source) = kind_and_source(track);
+            values.extend([
+                ("track_id", sid.to_string()),
+                ("track_type", kind),
+                ("track_source", source),
+                ("publisher_identity", track.publisher.to_string()),
+            ]);
+        }
+        let mut template = self.filepath.clone();
+        if template.is_empty() || template.ends_with('/') {
+            template += if track.is_some() {
+                "{track_id}-{time}"
+            } else {
+                "{room_name}-{time}"
+            };
+        }
+        // One pass, so that no value is expanded again. A path that is too long stays so.
+        let mut path = String::new();
+        for piece in template.split_inclusive('}') {
+            let expanded = values.iter().find_map(|(name, value)| {
+                Some(piece.strip_suffix(&format!("{{{name}}}"))?.to_owned() + value)
+            });
+            if path.len() <= PATH_BYTES_MAX {
+                path += expanded.as_deref().unwrap_or(piece);
+            }
+        }
+        let stem = path
+            .rsplit_once('.')
+            .filter(|(_, end)| EXTENSIONS.contains(end))
+            .map_or(&*path, |(stem, _)| stem);
+        let root = if stem.starts_with('/') { "/" } else { "" };
+        let segments = Vec::from_iter(
+            stem.split('/')
+                .filter(|segment| !matches!(*segment, "" | ".")),
+        );
+        format!(
+            "{root}{}.{}",
+            segments.join("/"),
+            track
+                .and_then(|track| extension(&track.mime))
+                .unwrap_or("ogg")
+        )
+    }
+
+    /// Returns the manifest of an egress that has ended, as JSON.
+    pub fn manifest(&self, info: &EgressInfo, track: Option<&RecordedTrack>) -> String {
+        let files = Vec::from_iter(
+            info.file_results
+                .iter()
+                .map(|file| json!({"filename": file.filename, "location": file.location})),
+        );
+        let mut manifest = json!({
+            "egress_id": info.egress_id, "room_id": info.room_id, "room_name": info.room_name,
+            "started_at": info.started_at, "ended_at": info.ended_at, "files": files,
+        });
+        if let (Content::Track(sid), Some(track)) = (&self.content, track) {
+            let (kind, source) = kind_and_source(track);
+            manifest["publisher_identity"] = track.publisher.as_str().into();
+            manifest["track_id"] = sid.as_str().into();
+            manifest["track_kind"] = kind.into();
+            manifest["track_source"] = source.into();
+        }
+        manifest.to_string()
+    }
+}
+
+/// Checks an expanded path, which may contain a room's name and a publisher's identity.
+///
+/// # Errors
+/// Returns `invalid_argument` if it leaves its folder, is too long, or has a control character.
+pub fn check_path(path: &str) -> Result<(), ApiError> {
+    ensure(
+        path.split(['/', '\\']).all(|segment| segment != ".."),
+        "the expanded filepath contains `..`, and so leaves its folder",
+    )?;
+    ensure(
+        path.len() <= PATH_BYTES_MAX,
+        "the expanded filepath is longer than 950 bytes",
+    )?;
+    ensure(
+        !path.contains(char::is_control),
+        "the expanded filepath contains a control character",
+    )
+}
+
+/// Returns the path of `name` in the folder of the file `path`.
+pub fn sibling(path: &str, name: &str) -> String {
+    format!("{}{name}", path.trim_end_matches(|letter| letter != '/'))
+}
+
+/// Returns the path for the next part: `call.ogg`, and then `call-part2.ogg`.
+pub fn next_part(info: &EgressInfo) -> String {
+    let first = info.file_results.first().map_or("", |file| &file.filename);
+    match (
+        info.file_results
+            .iter()
+            .filter(|file| file.started_at != 0)
+            .count(),
+        first.rsplit_once('.'),
+    ) {
+        (begun @ 1.., Some((stem, extension))) => format!("{stem}-part{}.{extension}", begun + 1),
+        _ => first.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_model::track::Source;
+
+    use super::*;
+
+    fn filename(filepath: &str, room: &str, track: Option<&RecordedTrack>) -> String {
+        let plan = Plan {
+            content: Content::Track("TR_a".into()),
+            store: None,
+            has_manifest: true,
+            filepath: filepath.to_owned(),
+        };
+        plan.filename(
+            &EgressInfo {
+                room_name: room.to_owned(),
+                started_at: 1_798_627_500_123_000_000,
+                ..Default::default()
+            },
+            track,
+        )
+    }
+
+    #[test]
+    fn paths_expand_as_in_livekit() {
+        let track = RecordedTrack {
+            publisher: "{utc}".into(),
+            source: Source::ScreenShare,
+            mime: "video/vp8".to_owned(),
+        };
+        for (given, track, expected) in [
+            ("", None, "call-2026-12-30T104500.ogg"),
+            ("/out//./{utc}.mp4", None, "/out/20261230104500123.ogg"),
+            ("{track_id}.v1", None, "{track_id}.v1.ogg"),
+            ("a/", Some(&track), "a/TR_a-2026-12-30T104500.webm"),
+            (
+                "{publisher_identity}/{track_type}-{track_source}",
+                Some(&track),
+                "{utc}/video-screen_share.webm",
+            ),
+        ] {
+            assert_eq!(filename(given, "call", track), expected);
+            assert_eq!(check_path(expected), Ok(()));
+        }
+    }
+
+    #[test]
+    fn expanded_path_must_stay_in_its_folder() {
+        for (given, room) in [
+            ("../a", "call"),
+            ("{room_name}/a", ".."),
+            (".{room_name}/a", "."),
+            ("", "a\n"),
+            (&"{room_name}".repeat(999), "call"),
+        ] {
+            assert!(check_path(&filename(given, room, None)).is_err(), "{given}");
+        }
+    }
+}

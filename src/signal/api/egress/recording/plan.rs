@@ -1,0 +1,289 @@
+//! The one rule for who records: a node takes a request only if it can produce exactly that.
+
+use flotilla_model::id::TrackSid;
+use livekit_protocol as proto;
+use proto::egress_info::Request;
+pub use proto::{AudioMixing, AzureBlobUpload, GcpUpload, S3Upload};
+
+/// The sentence that ends the error for a request that nobody takes.
+pub(in crate::api) const ABILITIES: &str = "Nodes record a room's audio as Ogg, or one Opus, G.711, VP8, VP9 or H.264 track, as one file in S3, GCS, Azure or `recording.directory`";
+/// LiveKit's bitrate for audio, in bits per second.
+pub const BITRATE_BPS: u32 = 128_000;
+
+/// Why nodes leave a request to the workers. It completes the words "no node takes it, because".
+pub(in crate::api) type Refusal = &'static str;
+
+const OUTPUTS: Refusal = "its output is not one file";
+
+/// What a recording contains.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Content {
+    /// All audio of the room, at this bitrate in bits per second.
+    Mix(AudioMixing, u32),
+    /// One track.
+    Track(TrackSid),
+}
+
+/// An object store with its credentials.
+#[derive(Clone)]
+pub enum Store {
+    /// Amazon S3, or a compatible server.
+    S3(Box<S3Upload>),
+    /// Google Cloud Storage.
+    Gcs(GcpUpload),
+    /// Azure Blob Storage.
+    Azure(AzureBlobUpload),
+}
+
+/// A request that nodes can produce.
+#[derive(Clone)]
+pub struct Plan {
+    /// What to record.
+    pub content: Content,
+    /// Where the file goes. `None` means `recording.directory`.
+    pub store: Option<Store>,
+    /// Whether a manifest is written.
+    pub has_manifest: bool,
+    pub(super) filepath: String,
+}
+
+fn require(holds: bool, otherwise: Refusal) -> Result<(), Refusal> {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
+/// Builds a plan from one of LiveKit's three file outputs, each of which has its own type for the store.
+macro_rules! plan {
+    ($content:expr, $file:expr, $store:expr, $($kind:ident)::+) => {
+        Plan {
+            content: $content,
+            has_manifest: !$file.disable_manifest,
+            filepath: $file.filepath.clone(),
+            store: match $store {
+                None => None,
+                Some($($kind)::+::S3(store)) => Some(Store::S3(store.into())),
+                Some($($kind)::+::Gcp(store)) => Some(Store::Gcs(store)),
+                Some($($kind)::+::Azure(store)) => Some(Store::Azure(store)),
+                Some($($kind)::+::AliOss(_)) => return Err("its store is AliOSS"),
+            },
+        }
+    };
+}
+
+impl Plan {
+    pub(super) fn of(request: Option<Request>) -> Result<Self, Refusal> {
+        let plan = match request {
+            Some(Request::RoomComposite(request)) => Self::of_composite(request)?,
+            Some(Request::Egress(request)) => Self::of_unified(request)?,
+            Some(Request::Track(request)) => {
+                let Some(proto::track_egress_request::Output::File(file)) = request.output else {
+                    return Err(OUTPUTS);
+                };
+                require(!request.track_id.is_empty(), "it has no track_id")?;
+                plan!(
+                    Content::Track(request.track_id.into()),
+                    file,
+                    file.output,
+                    proto::direct_file_output::Output
+                )
+            }
+            _ => return Err("it is neither a room composite nor a track egress"),
+        };
+        let (key, proxy) = match &plan.store {
+            None => return Ok(plan),
+            Some(Store::S3(store)) => {
+                require(store.assume_role_arn.is_empty(), "its store needs a role")?;
+                require(
+                    !(store.region.is_empty() && store.endpoint.is_empty()),
+                    "its store has neither region nor endpoint",
+                )?;
+                (&store.secret, &store.proxy)
+            }
+            Some(Store::Gcs(store)) => (&store.credentials, &store.proxy),
+            Some(Store::Azure(store)) => (&store.account_key, &None),
+        };
+        require(!key.is_empty(), "it has no credentials for its store")?;
+        require(proxy.is_none(), "its store has a proxy")?;
+        Ok(plan)
+    }
+
+    #[expect(deprecated, reason = "SDKs still set the single output")]
+    fn of_composite(request: proto::RoomCompositeEgressRequest) -> Result<Self, Refusal> {
+        use proto::room_composite_egress_request::{Options, Output};
+        require_audio(
+            request.audio_only && !request.video_only,
+            &request.custom_base_url,
+        )?;
+        let (([file], None | Some(Output::File(_))) | ([], Some(Output::File(file)))) =
+            (&request.file_outputs[..], &request.output)
+        else {
+            return Err(OUTPUTS);
+        };
+        require(
+            request.stream_outputs.len()
+                + request.segment_outputs.len()
+                + request.image_outputs.len()
+                == 0,
+            OUTPUTS,
+        )?;
+        let options = match request.options {
+            Some(Options::Advanced(options)) => options,
+            _ => Default::default(),
+        };
+        Ok(plan!(
+            mix(request.audio_mixing(), file.file_type, options)?,
+            file,
+            file.output.clone(),
+            proto::encoded_file_output::Output
+        ))
+    }
+
+    fn of_unified(request: proto::StartEgressRequest) -> Result<Self, Refusal> {
+        use proto::start_egress_request::{Encoding, Source};
+        let [
+            proto::Output {
+                storage,
+                config: Some(proto::output::Config::File(file)),
+            },
+        ] = &request.outputs[..]
+        else {
+            return Err(OUTPUTS);
+        };
+        let is_copy = request.encoding
+            == Some(Encoding::Preset(
+                proto::EncodingOptionsPreset::Passthrough.into(),
+            ));
+        let options = match request.encoding {
+            Some(Encoding::Advanced(options)) => options,
+            _ => Default::default(),
+        };
+        let content = match request.source {
+            Some(Source::Template(template)) if !is_copy => {
+                require_audio(
+                    template.audio_only && !template.video_only,
+                    &template.custom_base_url,
+                )?;
+                mix(AudioMixing::DefaultMixing, file.file_type, options)?
+            }
+            Some(Source::Media(media)) if is_copy && file.file_type == 0 => Content::Track(
+                only_track(media)
+                    .ok_or("its source is not one track")?
+                    .into(),
+            ),
+            _ => return Err("it is neither a template nor a track with the preset PASSTHROUGH"),
+        };
+        let provider = storage
+            .clone()
+            .or(request.storage)
+            .and_then(|storage| storage.provider);
+        Ok(plan!(
+            content,
+            file,
+            provider,
+            proto::storage_config::Provider
+        ))
+    }
+}
+
+fn only_track(media: proto::MediaSource) -> Option<String> {
+    let audio = media.audio.unwrap_or_default();
+    match (&media.video, &audio.routes[..], audio.capture_all) {
+        (Some(proto::media_source::Video::VideoTrackId(track)), [], false)
+        | (
+            None,
+            [
+                proto::AudioRoute {
+                    channel: 0,
+                    r#match: Some(proto::audio_route::Match::TrackId(track)),
+                },
+            ],
+            false,
+        ) => Some(track.clone()),
+        _ => None,
+    }
+}
+
+fn require_audio(is_audio_only: bool, custom_base_url: &str) -> Result<(), Refusal> {
+    require(is_audio_only, "it is not audio_only")?;
+    require(custom_base_url.is_empty(), "it has a custom_base_url")
+}
+
+fn mix(
+    mixing: AudioMixing,
+    file_type: i32,
+    options: proto::EncodingOptions,
+) -> Result<Content, Refusal> {
+    require(
+        [0, proto::EncodedFileType::Ogg.into()].contains(&file_type),
+        "its file_type is not OGG",
+    )?;
+    require(
+        [0, proto::AudioCodec::Opus.into()].contains(&options.audio_codec),
+        "its audio_codec is not OPUS",
+    )?;
+    // LiveKit's default is 44,100 Hz, for which it also encodes Opus at 48,000.
+    require(
+        [0, 44_100, 48_000].contains(&options.audio_frequency),
+        "its audio_frequency is not 48000",
+    )?;
+    match options.audio_bitrate {
+        0 => Ok(Content::Mix(mixing, BITRATE_BPS)),
+        kbps @ 32..=510 => Ok(Content::Mix(mixing, kbps as u32 * 1000)),
+        _ => Err("its audio_bitrate is not from 32 to 510"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn content(info: Value) -> Result<Content, Refusal> {
+        Plan::of(
+            crate::json::from_value::<proto::EgressInfo>(info)
+                .expect("valid")
+                .request,
+        )
+        .map(|plan| plan.content)
+    }
+
+    #[test]
+    fn nodes_take_a_composite_only_as_requested() {
+        for (field, value, is_taken) in [
+            ("layout", json!("grid"), true),
+            ("file", json!({}), true),
+            ("advanced", json!({"audio_bitrate": 64, "width": 1}), true),
+            (
+                "file_outputs",
+                json!([{"s3": {"secret": "s", "region": "r"}}]),
+                true,
+            ),
+            ("file_outputs", json!([{"s3": {"region": "r"}}]), false),
+            ("file_outputs", json!([{"aliOSS": {}}]), false),
+            ("file_outputs", json!([{"file_type": "MP4"}]), false),
+            ("file_outputs", json!([{}, {}]), false),
+            ("stream_outputs", json!([{}]), false),
+            ("audio_only", json!(false), false),
+            ("custom_base_url", json!("https://a.test"), false),
+            ("advanced", json!({"audio_codec": "AAC"}), false),
+        ] {
+            let mut request = json!({"audio_only": true, "file_outputs": [{}]});
+            request[field] = value;
+            assert_eq!(
+                content(json!({"room_composite": request})).is_ok(),
+                is_taken,
+                "{request}"
+            );
+        }
+    }
+
+    #[test]
+    fn start_egress_copies_a_track_only_with_passthrough() {
+        let request = |preset| json!({"egress": {"media": {"video_track_id": "TR_a"}, "preset": preset, "outputs": [{"file": {}}]}});
+        assert_eq!(
+            content(request("PASSTHROUGH")),
+            Ok(Content::Track("TR_a".into()))
+        );
+        assert!(content(request("H264_720P_30")).is_err());
+    }
+}
