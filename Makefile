@@ -150,6 +150,13 @@ bench-late-viewer: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-b
 	mkdir -p artifacts
 	$(VENV)/bin/python tests/interop/python/late_viewer.py $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) 2>artifacts/bench-late-viewer.log
 
+bench-recording: need-rust+go+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) page ## measure CPU and memory of recorded calls beside LiveKit with an SDK program (CALLS=20)
+	tests/setup.sh python
+	$(if $(FLOTILLA_BIN),,cargo build --release --package flotilla-cli --bin flotilla)
+	mkdir -p artifacts
+	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/release/flotilla) $(VENV)/bin/python tests/interop/python/recording_cost.py \
+		$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) --calls $(or $(CALLS),20) 2>artifacts/bench-recording.log
+
 quality: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure picture and sound on bad links beside LiveKit (ONLY=pattern, SERVERS=flotilla, ROUNDS=1)
 	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
 		tests/quality/run.mjs

@@ -4,7 +4,7 @@
 #   setup.sh python   the Python SDK and pytest, inside the repository
 #   setup.sh sdks     all Python and JavaScript SDKs, inside the repository
 #   setup.sh system   Debian packages for `make test-system`; needs root if one is missing
-#   setup.sh long     additional Debian packages for `make test-long`; needs root if one is missing
+#   setup.sh long     additional Debian packages and an S3 server for `make test-long`; needs root and micromamba
 #   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -76,6 +76,18 @@ install_other_sdks() {
   done
 }
 
+install_s3_server() {
+  local version=4.18
+  compgen -G "$venv/seaweedfs/conda-meta/seaweedfs-$version-*" >/dev/null && return
+  if ! command -v micromamba >/dev/null; then
+    echo "error: micromamba is required to install SeaweedFS from conda-forge" >&2
+    exit 1
+  fi
+  echo "installing seaweedfs $version from conda-forge into $venv/seaweedfs"
+  rm -rf "$venv/seaweedfs"
+  micromamba create --yes --quiet --prefix "$PWD/$venv/seaweedfs" --override-channels --channel conda-forge "seaweedfs=$version"
+}
+
 for part in "${@:?name python, sdks, system, long or bench}"; do
   case $part in
   python) install_python_sdk ;;
@@ -88,7 +100,11 @@ for part in "${@:?name python, sdks, system, long or bench}"; do
       ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps curl:curl \
       redis-server:redis-server
     ;;
-  long) install_packages nginx:nginx haproxy:haproxy caddy:caddy ;;
+  long)
+    install_packages nginx:nginx haproxy:haproxy caddy:caddy
+    install_python_sdk
+    install_s3_server
+    ;;
   bench) install_packages etcd:etcd-server ethtool:ethtool haproxy:haproxy redis-server:redis-server ;;
   *) echo "error: unknown part: $part" >&2 && exit 2 ;;
   esac

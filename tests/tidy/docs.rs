@@ -51,13 +51,23 @@ fn relative_markdown_links_resolve() {
 
 #[test]
 fn compatibility_table_cites_only_existing_tests() {
-    let sources = [files(&root(), "rs"), files(&root(), "py")].concat();
+    let sources = [
+        files(&root(), "rs"),
+        files(&root(), "py"),
+        files(&root(), "go"),
+    ]
+    .concat();
     let code: String = sources.iter().map(|path| read(path)).collect();
     let functions: Vec<_> = code
         .lines()
         .filter_map(|line| line.split_once('(')?.0.rsplit_once(' '))
         .filter(|(keywords, _)| keywords.ends_with("fn") || keywords.ends_with("def"))
         .map(|(_, name)| name)
+        .chain(
+            code.split("scenarios[\"")
+                .skip(1)
+                .filter_map(|rest| rest.split('"').next()),
+        )
         .collect();
     let rows = read(&root().join("tests/compatibility/rows.txt"));
     let missing: Vec<_> = rows

@@ -25,11 +25,7 @@ impl State {
         destination: &CreateRoom,
     ) -> Result<Reply, Rejection> {
         let participant = Arc::clone(self.present(room, identity)?.1);
-        if self.is_node_recorder(&participant) {
-            return Err(Rejection::NotPermitted(
-                "a recorder stays in its room".to_owned(),
-            ));
-        }
+
         if !participant.has_signalling() {
             let text = "a WHIP or WHEP client cannot be moved";
             return Err(Rejection::NotPermitted(text.to_owned()));
@@ -100,6 +96,11 @@ impl State {
         (from, one): (&RoomName, &Participant),
         create: &CreateRoom,
     ) -> Result<(), Rejection> {
+        if self.is_node_recorder(one) {
+            return Err(Rejection::NotPermitted(
+                "a recorder stays in its room".to_owned(),
+            ));
+        }
         if let Some(room) = self.rooms.get(&create.name) {
             match room.participants.get(&one.identity) {
                 // `ForwardParticipant` has already put a copy of this participant into the room.

@@ -22,6 +22,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use super::store::{Bucket, REQUESTS_MAX, Upload};
 use super::{Egress, internal};
 
+/// Number of chunks that a previous node may add without getting a file of its own.
+const LATE_CHUNKS_MAX: usize = 3;
+
 /// A chunk on its way to the store.
 pub(super) struct Queued {
     pub(super) chunk: Chunk,
@@ -178,6 +181,7 @@ impl Output {
 
     async fn write_chunks(&self, bucket: &Bucket, mut queue: Queue) -> Result<(), ApiError> {
         let mut index = 0;
+        let mut first = None;
         while let Some(Queued {
             chunk,
             start,
@@ -185,22 +189,32 @@ impl Output {
         }) = queue.recv().await
             && !chunk.bytes.is_empty()
         {
-            bucket
-                .put_chunk(
-                    ChunkName {
-                        start_ms: start.0,
-                        index,
-                        duration_ms: chunk.duration.as_millis() as u32,
-                    },
-                    chunk.bytes,
-                )
-                .await?;
+            let name = ChunkName {
+                start_ms: start.0,
+                index,
+                duration_ms: chunk.duration.as_millis() as u32,
+            };
+            bucket.put_chunk(name, chunk.bytes.clone()).await?;
             if index == 0 {
+                first = Some((name, chunk.bytes));
                 self.report_start(&self.filename, start, String::new());
             }
             index += 1;
         }
-        // A node that was frozen or cut off may have added chunks after another has joined them.
+        match first {
+            Some((name, bytes)) => self.store_rest(bucket, name, bytes).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Handles the chunks that this node has added after another has made the file. A frozen node adds a
+    /// few, which are deleted. An isolated region can add a whole call, which gets its own file.
+    async fn store_rest(
+        &self,
+        bucket: &Bucket,
+        first: ChunkName,
+        header: bytes::Bytes,
+    ) -> Result<(), ApiError> {
         let Egress { node, id, .. } = &self.egress;
         node.read().await;
         node.group()
@@ -211,10 +225,26 @@ impl Output {
                         .is_none_or(|one| one.stage != Stage::Ending)
             })
             .await;
-        if self.is_joined() {
-            bucket.delete_chunks().await?;
+        let mut names = bucket.list_chunks().await?;
+        names.retain(|name| name.start_ms == first.start_ms);
+        let has_header = names.first() == Some(&first);
+        if has_header && !self.is_joined() {
+            return Ok(());
         }
-        Ok(())
+        if names.len() > LATE_CHUNKS_MAX {
+            if !has_header {
+                bucket.put_chunk(first, header).await?;
+                names.insert(0, first);
+            }
+            let filename =
+                recording::with_suffix(&self.filename, &format!("rest{}", first.start_ms));
+            tracing::warn!(
+                filename,
+                "another node has ended this recording; the rest gets its own file"
+            );
+            self.join(bucket, &filename, &names).await?;
+        }
+        bucket.delete_chunks(names).await
     }
 
     async fn write_object(
@@ -267,8 +297,8 @@ impl Output {
         self.egress
             .info()
             .file_results
-            .first()
-            .is_some_and(|file| file.size > 0)
+            .iter()
+            .any(|file| file.size > 0)
     }
 
     /// Joins the chunks, and writes the manifest. Returns its location. Another node can repeat this after a crash at any point.
@@ -281,12 +311,26 @@ impl Output {
             if self.egress.own(&*self.egress.node.read().await).is_none() {
                 return Ok(String::new());
             }
-            if !self.is_joined()
-                && let Some(joiner) = Joiner::new(self.format, &names)
-            {
-                self.join(bucket, joiner, names).await?;
+            if !self.is_joined() {
+                // If the beginning is gone, the file exists already, as after the restore of a backup.
+                let info = self.egress.info();
+                let is_later = info
+                    .file_results
+                    .first()
+                    .zip(names.first())
+                    .is_some_and(|(file, name)| name.start_ms as i64 > file.started_at / 1_000_000);
+                self.join(
+                    bucket,
+                    &if is_later {
+                        recording::next_part(&info)
+                    } else {
+                        self.filename.clone()
+                    },
+                    &names,
+                )
+                .await?;
             }
-            if let Err(error) = bucket.delete_chunks().await {
+            if let Err(error) = bucket.delete_chunks(names).await {
                 self.egress
                     .commit(Change::Warn(format!(
                         "temporary objects remain: {}",
@@ -317,11 +361,14 @@ impl Output {
     async fn join(
         &self,
         bucket: &Bucket,
-        mut joiner: Joiner,
-        names: Vec<ChunkName>,
+        filename: &str,
+        names: &[ChunkName],
     ) -> Result<(), ApiError> {
-        let mut upload = bucket.upload(&self.filename, self.format.content_type())?;
-        let mut chunks = stream::iter(names)
+        let Some(mut joiner) = Joiner::new(self.format, names) else {
+            return Ok(());
+        };
+        let mut upload = bucket.upload(filename, self.format.content_type())?;
+        let mut chunks = stream::iter(names.to_vec())
             .map(|name| async move { Ok::<_, ApiError>((name, bucket.get_chunk(name).await?)) })
             .buffered(REQUESTS_MAX);
         while let Some((name, chunk)) = chunks.try_next().await? {
@@ -342,7 +389,7 @@ impl Output {
         }
         self.complete(
             upload,
-            &self.filename,
+            filename,
             UnixMillis(joiner.start_ms()),
             joiner.duration(),
         )

@@ -32,6 +32,8 @@ const PART_BYTES: usize = 5 << 20;
 const CHUNKS_MAX: usize = 3_000_000;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
+/// The timeout while nothing is stored, because the address may be wrong.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A failure that lasts this long appears in `EgressInfo`.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 
@@ -78,7 +80,8 @@ fn key(filename: &str) -> Result<Path, ApiError> {
 
 /// Returns `text` if it can be part of a host name.
 fn name<'a>(text: &'a str, what: &str) -> Result<&'a str, ApiError> {
-    let is_name = (1..256).contains(&text.len())
+    let is_name = text.len() < 256
+        && text.contains(char::is_alphanumeric)
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
@@ -233,7 +236,19 @@ impl Bucket {
                     return result;
                 }
             };
-            if begun.elapsed() > self.egress.node.runner.config.recording.store_timeout
+            let has_stored = self
+                .egress
+                .info()
+                .file_results
+                .iter()
+                .any(|file| file.started_at != 0);
+            let timeout = self.egress.node.runner.config.recording.store_timeout;
+            if begun.elapsed()
+                > if has_stored {
+                    timeout
+                } else {
+                    timeout.min(FIRST_TIMEOUT)
+                }
                 || self.has_timed_out.load(Ordering::Relaxed)
             {
                 self.has_timed_out.store(true, Ordering::Relaxed);
@@ -305,8 +320,8 @@ impl Bucket {
         Ok(names)
     }
 
-    pub(super) async fn delete_chunks(&self) -> Result<(), ApiError> {
-        let names = stream::iter(self.list_chunks().await?).map(Ok);
+    pub(super) async fn delete_chunks(&self, names: Vec<ChunkName>) -> Result<(), ApiError> {
+        let names = stream::iter(names).map(Ok);
         Ok(names
             .try_for_each_concurrent(REQUESTS_MAX, |name| self.delete(self.chunk_key(name)))
             .await?)

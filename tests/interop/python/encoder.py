@@ -1,7 +1,7 @@
 """Encodes numbered frames and a tone with FFmpeg's libraries, and publishes them with its WHIP muxer.
 
 It publishes until its standard input closes. Without a URL, it prints one group of pictures as JSON instead.
-It runs in the agents' environment, which has PyAV, so that `make test` need not install that.
+It runs in the agents' environment, with the PyAV of that environment.
 """
 
 import argparse

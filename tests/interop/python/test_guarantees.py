@@ -48,6 +48,8 @@ class Column:
     publishes, subscribes, is_viewer = True, True, False
     # The publication of a client that can unmute it.
     video = None
+    # Video has stopped after this many seconds without a frame.
+    silence = 0.75
 
     def __init__(self, room, identity):
         self.room, self.cluster, self.identity = room, room.cluster, identity
@@ -170,7 +172,35 @@ class WhepViewer(Whep):
     is_viewer = True
 
 
-COLUMNS = [Logged, Forwarded, Viewer, Whip, Whep, WhepViewer, OtherRegion]
+class Recorder(Column):
+    """A node that records the host's video. Its file grows once a second, and its bytes stand for frames."""
+
+    publishes, silence = False, 1.5
+
+    async def connect(self, _node):
+        self.folder = self.room.table.recordings / self.identity
+        output = api.DirectFileOutput(filepath=f"{self.identity}/video")
+        request = api.TrackEgressRequest(room_name=self.room.name, track_id=self.room.video.sid, file=output)
+        self.identity = (await self.room.server.egress.start_track_egress(request)).egress_id
+        await until_equal(self.status, api.EgressStatus.EGRESS_ACTIVE, "the status of the egress")
+
+    async def status(self):
+        (info,) = (await self.room.server.egress.list_egress(api.ListEgressRequest(egress_id=self.identity))).items
+        return info.status
+
+    def received(self):
+        return sum(part.stat().st_size for part in self.folder.glob("*.webm"))
+
+    async def ends(self, _reason):
+        await until_equal(self.status, api.EgressStatus.EGRESS_COMPLETE, "the status of the egress")
+
+    async def follows_drain(self, former_sid):
+        await until((self.folder / "video-part2.webm").exists, TIMEOUT, "another node records")
+        assert await self.find_home() != self.entry
+        assert (await self.status(), await self.listed_sid()) == (api.EgressStatus.EGRESS_ACTIVE, former_sid)
+
+
+COLUMNS = [Logged, Forwarded, Viewer, Whip, Whep, WhepViewer, Recorder, OtherRegion]
 
 
 async def flows(*counters):
@@ -180,11 +210,11 @@ async def flows(*counters):
 
 
 async def stops(*counters):
-    """Waits for 0.75 s without a frame. Many short sleeps keep a stalled event loop from passing for silence."""
+    """Waits for the column's `silence`. Many short sleeps keep a stalled event loop from passing for silence."""
 
     async def new_frames():
         before = sum(count() for count in counters)
-        for _ in range(15):
+        for _ in range(round(counters[0].__self__.silence / 0.05)):
             await asyncio.sleep(0.05)
             if new := sum(count() for count in counters) - before:
                 return new
@@ -270,6 +300,8 @@ async def drain(room, client):
 
 # A row closes the client or the room if the next row cannot use it. The drain is last, because it affects all rooms.
 ROWS = [full_room, room_deletion, removal, revocation, withdrawn_permission, duplicate_identity, mute, drain]
+# A recorder does not join with a token.
+NOT_APPLICABLE = {(row, Recorder) for row in (full_room, revocation, duplicate_identity)}
 
 
 class Room:
@@ -332,8 +364,8 @@ class Room:
 
 
 class Table:
-    def __init__(self, cluster, clip):
-        self.cluster, self.clip = cluster, clip
+    def __init__(self, cluster, clip, recordings):
+        self.cluster, self.clip, self.recordings = cluster, clip, recordings
         self.busy, self.drains, self.failures = set(COLUMNS), {}, {}
 
     async def run(self, cells):
@@ -367,9 +399,10 @@ class Table:
 def failures(request, tmp_path_factory):
     """Runs the cells that pytest has selected."""
     selected = [item.callspec.params for item in request.session.items if item.module is request.module]
-    regions, settings = ["fra", "fra", "fra", "nyc", "nyc"], {"room": {"audience_after": AUDIENCE_AFTER}}
+    regions, recordings = ["fra", "fra", "fra", "nyc", "nyc"], tmp_path_factory.mktemp("recordings")
+    settings = {"room": {"audience_after": AUDIENCE_AFTER}, "recording": {"directory": str(recordings)}}
     with Cluster.running(regions=regions, settings=settings) as cluster, without_sdk_logs():
-        table = Table(cluster, write_clip(tmp_path_factory.mktemp("guarantees")))
+        table = Table(cluster, write_clip(tmp_path_factory.mktemp("guarantees")), recordings)
         yield asyncio.run(table.run([(one["row"], one["column"]) for one in selected]))
         # A graceful stop would drain each node in turn.
         for node in cluster.nodes:
@@ -378,7 +411,7 @@ def failures(request, tmp_path_factory):
             pytest.fail(f"a cell failed; the logs are in {cluster.folder}")
 
 
-@pytest.mark.parametrize(("row", "column"), list(itertools.product(ROWS, COLUMNS)))
+@pytest.mark.parametrize(("row", "column"), [cell for cell in itertools.product(ROWS, COLUMNS) if cell not in NOT_APPLICABLE])
 def test_guarantee_holds(failures, row, column):
     if failure := failures[row, column]:
         raise failure

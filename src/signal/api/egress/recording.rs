@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use flotilla_model::command::{Command, Join, Rehome, Rejection};
 use flotilla_model::id::{NodeId, ParticipantSid, TrackSid, UnixMillis};
-use flotilla_model::operation::{Operation, OperationCommand};
+use flotilla_model::operation::{Operation, OperationCommand, Stage};
 use flotilla_model::participant::Participant;
 use flotilla_model::permission::Permission;
 use flotilla_model::recording::{RecordedTrack, Recording};
@@ -28,7 +28,7 @@ use crate::session::CommitError;
 mod names;
 mod plan;
 
-pub use names::{check_path, next_part, sibling};
+pub use names::{check_path, next_part, sibling, with_suffix};
 pub(super) use plan::ABILITIES;
 use plan::Refusal;
 pub use plan::{
@@ -243,7 +243,9 @@ pub fn finished(mut info: EgressInfo, now: UnixMillis) -> EgressInfo {
             .iter()
             .any(|file| file.started_at != 0 && !is_stored(file))
     {
-        info.error = "a part of the recording was lost with its node".to_owned();
+        info.error =
+            "a part of the recording is missing: its node was lost, or the cluster was restored"
+                .to_owned();
     }
     info.file_results.retain(is_stored);
     info.ended_at = nanos(now);
@@ -287,6 +289,12 @@ pub fn enter(
             identity,
             sid: me.sid.clone(),
         }),
+        // The API has removed it, or a restore has. Only the loss of its region lets it join again.
+        None if egress.stage > Stage::Starting
+            && egress.region.as_str() == context.config.region =>
+        {
+            None
+        }
         None => Some(Command::Join(Box::new(Join {
             room,
             identity,

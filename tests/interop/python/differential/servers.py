@@ -22,6 +22,7 @@ class Server:
     urls: list
     # The JSON bodies of the verified webhook requests, by event id.
     webhooks: dict
+    pids: tuple = ()
 
 
 def merged(base, other):
@@ -54,7 +55,8 @@ async def flotilla(settings, nodes=3):
         cluster = Cluster(nodes, settings)
         try:
             await asyncio.to_thread(cluster.start)
-            yield Server("flotilla", [cluster.url(node.number) for node in cluster.nodes], bodies)
+            pids = tuple(node.process.pid for node in cluster.nodes)
+            yield Server("flotilla", [cluster.url(node.number) for node in cluster.nodes], bodies, pids)
         finally:
             for node in cluster.nodes:
                 if node.process:
@@ -86,6 +88,6 @@ async def livekit(settings):
         with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
             try:
                 await asyncio.to_thread(Cluster.wait, is_healthy, 30, f"LiveKit's server starts, see {log}")
-                yield Server("livekit", [url], bodies)
+                yield Server("livekit", [url], bodies, (process.pid,))
             finally:
                 process.kill()

@@ -136,16 +136,21 @@ pub fn sibling(path: &str, name: &str) -> String {
 /// Returns the path for the next part: `call.ogg`, and then `call-part2.ogg`.
 pub fn next_part(info: &EgressInfo) -> String {
     let first = info.file_results.first().map_or("", |file| &file.filename);
-    match (
-        info.file_results
-            .iter()
-            .filter(|file| file.started_at != 0)
-            .count(),
-        first.rsplit_once('.'),
-    ) {
-        (begun @ 1.., Some((stem, extension))) => format!("{stem}-part{}.{extension}", begun + 1),
-        _ => first.to_owned(),
+    match info
+        .file_results
+        .iter()
+        .filter(|file| file.started_at != 0)
+        .count()
+    {
+        0 => first.to_owned(),
+        begun => with_suffix(first, &format!("part{}", begun + 1)),
     }
+}
+
+/// Returns `STEM-suffix.EXTENSION` for `STEM.EXTENSION`.
+pub fn with_suffix(path: &str, suffix: &str) -> String {
+    let (stem, extension) = path.rsplit_once('.').unwrap_or_default();
+    format!("{stem}-{suffix}.{extension}")
 }
 
 #[cfg(test)]

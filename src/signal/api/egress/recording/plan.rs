@@ -1,11 +1,11 @@
-//! The one rule for who records: a node takes a request only if it can produce exactly that.
+//! Chooses between nodes and workers: a node takes a request only if it can produce exactly that.
 
 use flotilla_model::id::TrackSid;
 use livekit_protocol as proto;
 use proto::egress_info::Request;
 pub use proto::{AudioMixing, AzureBlobUpload, GcpUpload, S3Upload};
 
-/// The sentence that ends the error for a request that nobody takes.
+/// The sentence that ends the error for a request that neither a node nor a worker takes.
 pub(in crate::api) const ABILITIES: &str = "Nodes record a room's audio as Ogg, or one Opus, G.711, VP8, VP9 or H.264 track, as one file in S3, GCS, Azure or `recording.directory`";
 /// LiveKit's bitrate for audio, in bits per second.
 pub const BITRATE_BPS: u32 = 128_000;

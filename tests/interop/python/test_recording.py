@@ -1,0 +1,498 @@
+"""Recordings by the nodes themselves, decoded by FFmpeg and Chromium. `pytest -s` prints the measurements."""
+
+import asyncio
+import contextlib
+import json
+import os
+import pathlib
+import subprocess
+import time
+
+import numpy
+import pytest
+from backend import Receiver, join_token, restart, server_api
+from cluster import Cluster, free_port
+from livekit import api, rtc
+from media import KEY, Client, together, until, without_sdk_logs
+from recordings import S3, S3_SECRET, Audio, lossy_uplink, play_in_chromium, speak, video_frames
+from whip import participants
+
+CALL_SECONDS = int(os.environ.get("RECORDING_SECONDS", "600"))
+KILLS = int(os.environ.get("RECORDING_KILLS", "20"))
+LOW, HIGH, THIRD = 400, 1000, 1600
+LEFT, RIGHT = 0, 1
+GAP_MAX = 3
+Status = api.EgressStatus
+
+
+def recording_cluster(nodes=3, failure_detection="2s", **recording):
+    webhook = {"api_key": KEY, "allow_own_addresses": True}
+    settings = {"recording": recording, "webhook": webhook, "cluster": {"failure_detection": failure_detection}}
+    return Cluster.running(nodes=nodes, settings=settings)
+
+
+@pytest.fixture(autouse=True)
+def quiet_sdk():
+    with without_sdk_logs():
+        yield
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory):
+    store = S3(tmp_path_factory.mktemp("s3"))
+    try:
+        store.start()
+        yield store
+    finally:
+        store.kill()
+
+
+@pytest.fixture(scope="module")
+def single(tmp_path_factory):
+    """One node with a folder, which tests share."""
+    with recording_cluster(1, directory=str(tmp_path_factory.mktemp("recordings"))) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def room(room):
+    """A room name that is also a plain file name."""
+    return room.replace("[", "-").replace("]", "")
+
+
+def mix(room, store=None, filepath="{room_name}/call.ogg", **more):
+    output = api.EncodedFileOutput(filepath=filepath, s3=store)
+    return api.RoomCompositeEgressRequest(room_name=room, file_outputs=[output], **{"audio_only": True, **more})
+
+
+def one_track(room, sid, store=None):
+    output = api.DirectFileOutput(filepath="{room_name}/{track_id}", s3=store)
+    return api.TrackEgressRequest(room_name=room, track_id=sid, file=output)
+
+
+def agent_client(url, room):
+    return Client(url, room, "agent", jwt=join_token(room, "agent", kind="agent"))
+
+
+class Egress:
+    """An egress, as a backend sees it through one node."""
+
+    def __init__(self, url, egress_id):
+        self.url, self.id = url, egress_id
+
+    @classmethod
+    async def start(cls, url, request):
+        async with server_api(url) as server:
+            is_track = isinstance(request, api.TrackEgressRequest)
+            start = server.egress.start_track_egress if is_track else server.egress.start_room_composite_egress
+            return cls(url, (await start(request)).egress_id)
+
+    async def until(self, condition, seconds=40):
+        deadline = time.monotonic() + seconds
+        async with server_api(self.url) as server:
+            while True:
+                (info,) = (await server.egress.list_egress(api.ListEgressRequest(egress_id=self.id))).items
+                assert S3_SECRET not in str(info)
+                if condition(info):
+                    return info
+                assert not info.ended_at and time.monotonic() < deadline, str(info)
+                await asyncio.sleep(0.1)
+
+    async def reaches(self, status):
+        return await self.until(lambda info: info.status == status)
+
+    async def stop(self):
+        async with server_api(self.url) as server:
+            self.stopped_at = time.time()
+            await server.egress.stop_egress(api.StopEgressRequest(egress_id=self.id))
+        return await self.reaches(Status.EGRESS_COMPLETE)
+
+
+@contextlib.asynccontextmanager
+async def recorded_tone(url, room, store=None):
+    """Yields the active egress of a room in which one participant sends a tone."""
+    async with together(Client(url, room, "caller")) as (caller,):
+        await speak(caller, LOW)
+        egress = await Egress.start(url, mix(room, store))
+        egress.started_at = (await egress.reaches(Status.EGRESS_ACTIVE)).file_results[0].started_at / 1e9
+        yield egress
+
+
+def missing_seconds(egress, path):
+    """Returns how much of a `recorded_tone` its file lacks. The file must have the true length."""
+    audio, seconds = Audio(path), egress.stopped_at - egress.started_at
+    assert audio.seconds == pytest.approx(seconds, abs=1)
+    return round(seconds - audio.heard(LOW), 2)
+
+
+async def node_of(cluster, room, egress):
+    return (await asyncio.to_thread(cluster.homes, room))[egress.id]
+
+
+def test_automatic_egress_records_an_agent_and_a_caller_on_their_own_channels(single, room):
+    url, port = single.url(1), free_port()
+
+    async def scenario():
+        async with Receiver().at(port) as receiver, server_api(url) as server:
+            webhook = api.WebhookConfig(url=f"http://127.0.0.1:{port}/", signing_key=KEY)
+            request = mix(room, audio_mixing=api.AudioMixing.DUAL_CHANNEL_AGENT, webhooks=[webhook])
+            await server.room.create_room(api.CreateRoomRequest(name=room, egress=api.RoomEgress(room=request)))
+            async with together(agent_client(url, room), Client(url, room, "caller"), auto_subscribe=False) as (agent, caller):
+                (started, *_) = await until(lambda: receiver.of(""), 20, "the egress starts")
+                egress = Egress(url, started.egress_info.egress_id)
+                await egress.reaches(Status.EGRESS_STARTING)
+                await until(lambda: agent.room.is_recording and caller.room.is_recording, 20, "active_recording")
+                assert await node_of(single, room, egress) == 1
+                caller.room.local_participant.set_track_subscription_permissions(allow_all_participants=False)
+                await speak(agent, LOW)
+                track = await speak(caller, HIGH)
+                await egress.reaches(Status.EGRESS_ACTIVE)
+                await asyncio.sleep(2.5)
+                assert list(caller.room.remote_participants) == ["agent"]
+                await server.room.mute_published_track(api.MuteRoomTrackRequest(room=room, identity="caller", track_sid=track.sid, muted=True))
+                muted_at = time.time()
+                await asyncio.sleep(2)
+                info = await egress.stop()
+                await until(lambda: not caller.room.is_recording, 20, "active_recording ends")
+            await receiver.has("egress_ended", "")
+            return info, muted_at, receiver.of("")
+
+    info, muted_at, events = asyncio.run(scenario())
+    assert list(dict.fromkeys((event.event, event.egress_info.status) for event in events)) == [
+        ("egress_started", Status.EGRESS_STARTING),
+        ("egress_updated", Status.EGRESS_ACTIVE),
+        ("egress_updated", Status.EGRESS_ENDING),
+        ("egress_ended", Status.EGRESS_COMPLETE),
+    ]
+    assert events[-1].egress_info == info and not info.error
+    (file,) = info.file_results
+    path = pathlib.Path(single.settings["recording"]["directory"], room, "call.ogg")
+    assert (file.filename, file.location, file.size) == (f"{room}/call.ogg", str(path), path.stat().st_size)
+    assert info.manifest_location == str(path.with_name(f"{info.egress_id}.json"))
+    manifest = json.loads(pathlib.Path(info.manifest_location).read_text())
+    assert (manifest["egress_id"], manifest["room_name"]) == (info.egress_id, room)
+    assert manifest["files"] == [{"filename": file.filename, "location": file.location}]
+    audio = Audio(path)
+    assert audio.seconds == pytest.approx(file.duration / 1e9, abs=0.05)
+    assert audio.heard(LOW, LEFT) > 2 and audio.heard(HIGH, RIGHT) > 0.5
+    assert audio.heard(HIGH, LEFT) < 0.05 and audio.heard(LOW, RIGHT) < 0.05
+    assert audio.beeps(HIGH, RIGHT)[-1][1] < muted_at - file.started_at / 1e9 + 1 < audio.beeps(LOW, LEFT)[-1][1]
+
+
+def test_both_parts_in_a_folder_play_after_a_kill(room, tmp_path):
+    async def has_audio(path):
+        await until(lambda: path.exists() and path.stat().st_size > 20_000, 30, f"{path.name} grows")
+
+    async def scenario(cluster, room):
+        paths = [tmp_path / room / name for name in ("call.ogg", "call-part2.ogg")]
+        async with recorded_tone(cluster.url(1), room) as egress:
+            assert await node_of(cluster, room, egress) == 3
+            await has_audio(paths[0])
+            cluster.node(3).kill()
+            await has_audio(paths[1])
+            successor = await node_of(cluster, room, egress)
+            info = await egress.stop()
+        assert [file.location for file in info.file_results] == list(map(str, paths))
+        for path, node in zip(paths, (3, successor)):
+            assert Audio(path).heard(LOW) > 0.3
+            assert f"{path.name} is on node {node}" in info.details
+
+    with recording_cluster(directory=str(tmp_path)) as cluster:
+        asyncio.run(scenario(cluster, cluster.room_on(3, room)))
+
+
+async def start_in_empty_room(cluster, request):
+    async with server_api(cluster.url(1)) as server:
+        await server.room.create_room(api.CreateRoomRequest(name=request.room_name))
+    return await Egress.start(cluster.url(1), request)
+
+
+async def error_of(cluster, request):
+    info = await (await start_in_empty_room(cluster, request)).reaches(Status.EGRESS_FAILED)
+    assert not info.file_results
+    return info.error
+
+
+def test_a_room_name_cannot_lead_out_of_the_folder(single):
+    assert "`..`" in asyncio.run(error_of(single, mix("../outside")))
+    assert not pathlib.Path(single.settings["recording"]["directory"]).with_name("outside").exists()
+
+
+def test_without_a_worker_the_error_says_what_nodes_record(single, room):
+    with pytest.raises(api.TwirpError, match="not audio_only.*Nodes record a room's audio as Ogg"):
+        asyncio.run(start_in_empty_room(single, mix(room, audio_only=False)))
+
+
+def test_nodes_record_nothing_with_workers_only(room, tmp_path):
+    with recording_cluster(1, directory=str(tmp_path), workers_only=True) as cluster:
+        with pytest.raises(api.TwirpError, match="recording.workers_only"):
+            asyncio.run(start_in_empty_room(cluster, mix(room)))
+
+
+def test_a_store_on_the_nodes_own_address_is_refused(cluster, room):
+    endpoint = f"http://{cluster.node(1).admin_address}"
+    store = api.S3Upload(bucket="calls", endpoint=endpoint, force_path_style=True, access_key="key", secret=S3_SECRET)
+    assert "allow_own_addresses" in asyncio.run(error_of(cluster, mix(room, store)))
+
+
+@pytest.mark.long
+def test_a_long_call_on_a_poor_link_keeps_its_length_and_its_channels_aligned(single, s3, room, tmp_path):
+    # Both sides beep at the same times. Without a correction, their clocks end 0.24 s apart after ten minutes.
+    period, beep, drift = 2, 0.4, 200e-6
+    zero = time.time()
+    last = CALL_SECONDS // period
+    first = {LEFT: 2, RIGHT: 3 + last // 20}
+    muted = {LEFT: range(last * 7 // 10, last * 8 // 10), RIGHT: range(last * 5 // 10, last * 6 // 10)}
+
+    async def before_beep(number):
+        await asyncio.sleep(zero + (number - 0.4) * period - time.time())
+
+    async def talk(client, channel, hertz, drift):
+        def is_on(times):
+            return ((times - zero) % period < beep) & (times - zero >= first[channel] * period)
+
+        await before_beep(first[channel] - 1)
+        track = await speak(client, hertz, is_on, drift)
+        await before_beep(muted[channel].start)
+        track.mute()
+        await before_beep(muted[channel].stop)
+        track.unmute()
+        await before_beep(last + 1)
+
+    async def scenario():
+        nonlocal zero
+        async with lossy_uplink(single.node(1), 0.05, (0.01, 0.04)) as (url, dropped):
+            async with together(agent_client(single.url(1), room), Client(url, room, "caller"), auto_subscribe=False) as (agent, caller):
+                egress = await Egress.start(single.url(1), mix(room, s3.upload(), audio_mixing=api.AudioMixing.DUAL_CHANNEL_AGENT))
+                zero = time.time()
+                await asyncio.gather(talk(agent, LEFT, LOW, -drift), talk(caller, RIGHT, HIGH, drift))
+                return await egress.stop(), egress.stopped_at, dropped
+
+    info, stopped_at, dropped = asyncio.run(scenario())
+    path, started_at = s3.download(info, tmp_path), info.file_results[0].started_at / 1e9
+    print(f"{path}: beep 0 at {zero - started_at:.3f} s; the link dropped {sum(dropped)} of {len(dropped)} packets")
+    audio, (played,) = Audio(path), play_in_chromium(path)
+    print(f"true length {stopped_at - started_at:.3f} s, FFmpeg {audio.seconds:.3f} s, Chromium {played}")
+    assert any(dropped) and len(dropped) < 30 * CALL_SECONDS, "the caller has loss and DTX"
+    assert not info.error
+    assert audio.seconds == pytest.approx(stopped_at - started_at, abs=0.5)
+    assert [played["seconds"], played["decoded"], info.file_results[0].duration / 1e9] == pytest.approx(3 * [audio.seconds], abs=0.05)
+    edges = {}
+    for channel, hertz in (LEFT, LOW), (RIGHT, HIGH):
+        beeps = numpy.array(audio.beeps(hertz, channel)) + started_at - zero
+        edges[channel] = {round(one[0] / period): one for one in beeps}
+        assert set(edges[channel]) == set(range(first[channel], last + 1)) - set(muted[channel])
+    # A lost packet moves one edge of a beep, while a wrong position moves both.
+    offsets = [min(abs(edges[RIGHT][number] - edges[LEFT][number])) for number in edges[LEFT] if number in edges[RIGHT]]
+    print(f"channel offset in {len(offsets)} beeps: median {numpy.median(offsets):.3f} s, maximum {max(offsets):.3f} s")
+    assert max(offsets) <= 0.05
+
+
+@pytest.mark.long
+def test_each_file_in_s3_survives_the_kill_of_its_node(s3, room, tmp_path):
+    async def kill_once(cluster, count):
+        leader = cluster.leader()
+        victim = leader % 3 + 1 if count % 2 else leader
+        name = cluster.room_on(victim, f"{room}-{count}")
+        async with recorded_tone(cluster.url(victim % 3 + 1), name, s3.upload()) as egress:
+            assert await node_of(cluster, name, egress) == victim
+            # The kills are spread over the second between two temporary objects.
+            await asyncio.sleep(3 + count / KILLS)
+            cluster.node(victim).kill()
+            await asyncio.sleep(GAP_MAX + 2)
+            info = await egress.stop()
+        assert not info.error
+        path = s3.download(info, tmp_path)
+        gap = missing_seconds(egress, path)
+        print(f"kill {count + 1} of a {'leader' if victim == leader else 'follower'}: {gap} s are missing", flush=True)
+        await restart(cluster, victim)
+        return path, gap
+
+    # This is the default, which other tests raise.
+    with recording_cluster(failure_detection="500ms") as cluster:
+        gaps = dict(asyncio.run(kill_once(cluster, count)) for count in range(KILLS))
+    for path, played in zip(gaps, play_in_chromium(*gaps)):
+        assert played["decoded"] == pytest.approx(Audio(path).seconds, abs=0.05)
+    assert max(gaps.values()) <= GAP_MAX
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec, extension", [("OPUS", ".ogg"), ("VP8", ".webm"), ("VP9", ".webm"), ("H264", ".mp4")])
+def test_track_egress_plays_after_a_kill(s3, room, tmp_path, codec, extension):
+    async def scenario(cluster, room):
+        url = cluster.url(1)
+        async with together(Client(url, room, "caller")) as (caller,):
+            if codec == "OPUS":
+                track = await speak(caller, LOW)
+            else:
+                track = await caller.publish_counter(960, 540, fps=10, simulcast=codec == "VP8", codec=rtc.VideoCodec.Value(codec))
+            both = [await Egress.start(url, one_track(room, track.sid, store)) for store in (s3.upload(), None)]
+            for egress in both:
+                await egress.reaches(Status.EGRESS_ACTIVE)
+                assert await node_of(cluster, room, egress) == 3
+            if codec == "VP8":
+                widths = [layer.width for layer in (await participants(url, room))["caller"].tracks[0].layers]
+                assert len(set(widths)) == len(widths) > 1
+            await asyncio.sleep(6)
+            cluster.node(3).kill()
+            # A simulcast layer that has stalled must flow for up to 10 s before any subscriber gets it.
+            await asyncio.sleep(15 if codec == "VP8" else 7)
+            return time.time(), await asyncio.gather(*(egress.stop() for egress in both))
+
+    with recording_cluster(failure_detection="500ms", directory=str(tmp_path)) as cluster:
+        stopped_at, (stored, local) = asyncio.run(scenario(cluster, cluster.room_on(3, room)))
+    paths = [s3.download(stored, tmp_path), *(pathlib.Path(file.location) for file in local.file_results)]
+    assert [path.suffix for path in paths] == 3 * [extension]
+    seconds, results = stopped_at - stored.file_results[0].started_at / 1e9, play_in_chromium(*paths)
+    print(f"true length {seconds:.2f} s, Chromium {results}")
+    assert results[0]["seconds"] == pytest.approx(seconds, abs=1)
+    for path, played in zip(paths, results):
+        assert played["seconds"] > 3
+        if codec == "OPUS":
+            assert Audio(path).heard(LOW) > played["seconds"] - GAP_MAX
+            continue
+        times, widths, counters = zip(*video_frames(path))
+        changes = {at: width for at, width, before in zip(times, widths, (0, *widths)) if width != before}
+        print(f"{len(times)} frames, widths from {changes}, longest gap {max(numpy.diff(times)):.2f} s")
+        # A switch of the layer can repeat a picture.
+        assert None not in counters and min(numpy.diff(counters)) >= 0
+        assert 0 < min(numpy.diff(times)) and max(numpy.diff(times)) <= GAP_MAX
+        assert widths[-1] == 960
+        assert played["seconds"] == pytest.approx(times[-1], abs=0.5) and played["frames"] > len(times) / 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "mixing, expected", [("DEFAULT_MIXING", 2 * [{LOW, HIGH, THIRD}]), ("DUAL_CHANNEL_ALTERNATE", [{LOW, THIRD}, {HIGH}])]
+)
+def test_a_mixing_mode_chooses_the_channels(single, room, mixing, expected):
+    url, tones = single.url(1), (LOW, HIGH, THIRD)
+
+    async def scenario():
+        async with together(*(Client(url, room, str(hertz)) for hertz in tones), auto_subscribe=False) as clients:
+            egress = await Egress.start(url, mix(room, audio_mixing=mixing))
+            for client, hertz in zip(clients, tones):
+                await speak(client, hertz)
+                await asyncio.sleep(2)
+            async with server_api(url) as server:
+                await server.room.delete_room(api.DeleteRoomRequest(room=room))
+            return await egress.reaches(Status.EGRESS_COMPLETE)
+
+    audio = Audio(asyncio.run(scenario()).file_results[0].location)
+    assert [{hertz for hertz in tones if audio.heard(hertz, channel) > 0.5} for channel in (LEFT, RIGHT)] == expected
+
+
+@pytest.mark.long
+def test_wrong_credentials_fail_before_any_media(single, s3, room):
+    assert "check the credentials" in asyncio.run(error_of(single, mix(room, s3.upload(secret="wrong"))))
+
+
+@pytest.mark.long
+def test_write_only_credentials_store_the_file(single, s3, room, tmp_path):
+    async def scenario():
+        async with recorded_tone(single.url(1), room, s3.upload("writer")) as egress:
+            await asyncio.sleep(3)
+            assert missing_seconds(egress, s3.download(await egress.stop(), tmp_path)) < 0.5
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_an_encrypted_track_fails_its_egress_and_is_left_out_of_a_mix(single, room):
+    url, keys = single.url(1), rtc.E2EEOptions(rtc.KeyProviderOptions(shared_key=b"a key that no node has"))
+
+    async def scenario():
+        async with recorded_tone(url, room) as mixed, together(Client(url, room, "anna"), encryption=keys) as (anna,):
+            track = await speak(anna, HIGH)
+            error = f"{track.sid} is end-to-end encrypted"
+            assert error in await error_of(single, one_track(room, track.sid))
+            await asyncio.sleep(2)
+            info = await mixed.stop()
+            assert error in info.error
+            assert missing_seconds(mixed, info.file_results[0].location) < 0.5
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_a_full_disk_leaves_a_file_that_plays(room, tmp_path):
+    async def scenario(cluster):
+        async with recorded_tone(cluster.url(1), room) as egress:
+            return await egress.reaches(Status.EGRESS_FAILED)
+
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", tmp_path], check=True)
+    try:
+        with recording_cluster(1, directory=str(tmp_path)) as cluster:
+            info = asyncio.run(scenario(cluster))
+        assert "No space left" in info.error
+        (file,) = info.file_results
+        assert Audio(file.location).heard(LOW) > 1.5 and file.size == os.path.getsize(file.location)
+    finally:
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
+
+
+@pytest.mark.long
+def test_nothing_is_lost_if_the_store_returns(single, s3, room, tmp_path):
+    async def scenario():
+        async with recorded_tone(single.url(1), room, s3.upload()) as egress:
+            await asyncio.sleep(2)
+            async with s3.down():
+                await egress.until(lambda info: "cannot reach the store" in info.error)
+            await egress.until(lambda info: not info.error)
+            assert missing_seconds(egress, s3.download(await egress.stop(), tmp_path)) < 0.5
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_temporary_objects_play_if_the_store_stays_down(s3, room, tmp_path):
+    async def scenario(cluster):
+        async with recorded_tone(cluster.url(1), room, s3.upload()) as egress:
+            await until(lambda: len(s3.names(room)) > 4, 20, "the store has temporary objects")
+            async with s3.down():
+                return await egress.reaches(Status.EGRESS_FAILED)
+
+    with recording_cluster(1, store_timeout="2s") as cluster:
+        assert "cannot reach the store" in asyncio.run(scenario(cluster)).error
+    path = tmp_path / "part.ogg"
+    path.write_bytes(b"".join(map(s3.read, s3.names(room))))
+    assert Audio(path).heard(LOW) > 2
+
+
+@pytest.mark.long
+def test_a_full_node_passes_a_recording_on(room, tmp_path):
+    async def scenario(cluster):
+        url, names = cluster.url(1), [cluster.room_on(1, f"{room}-{count}") for count in range(2)]
+        async with recorded_tone(url, names[0]) as first, recorded_tone(url, names[1]) as second:
+            assert [await node_of(cluster, *one) for one in zip(names, (first, second))] == [1, 2]
+            with pytest.raises(api.TwirpError, match="recording.max_per_node"):
+                await Egress.start(url, mix(names[0]))
+            await asyncio.sleep(2)
+            for egress in first, second:
+                assert missing_seconds(egress, (await egress.stop()).file_results[0].location) < 0.5
+
+    with recording_cluster(2, directory=str(tmp_path), max_per_node=1) as cluster:
+        asyncio.run(scenario(cluster))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault, gap_max", [("drain", 1), ("freeze", GAP_MAX)])
+def test_another_node_continues_in_s3(s3, room, tmp_path, fault, gap_max):
+    async def scenario(cluster, room):
+        async with recorded_tone(cluster.url(1), room, s3.upload()) as egress:
+            assert await node_of(cluster, room, egress) == 3
+            await asyncio.sleep(3)
+            if fault == "drain":
+                await asyncio.to_thread(cluster.cli, "node", "drain", "--config", str(cluster.node(3).config))
+                await asyncio.to_thread(cluster.wait, lambda: 3 not in cluster.homes(room).values(), 20, "node 3 is empty")
+            else:
+                with cluster.node(3).frozen():
+                    await asyncio.sleep(6)
+            await asyncio.sleep(4)
+            return egress, await egress.stop()
+
+    with recording_cluster(failure_detection="500ms") as cluster:
+        egress, info = asyncio.run(scenario(cluster, cluster.room_on(3, room)))
+    gap = missing_seconds(egress, s3.download(info, tmp_path))
+    print(f"{gap} s are missing")
+    assert gap <= gap_max and not info.error
