@@ -61,7 +61,7 @@ const LAYERS: &[Layer] = &[
     Layer {
         folder: "src/control",
         ours: &["flotilla-model", "flotilla-media"],
-        external: External::Only(&["ipnet", "thiserror", "tracing"]),
+        external: External::Only(&["ipnet", "minicbor", "thiserror", "tracing"]),
         pure: true,
     },
     Layer {

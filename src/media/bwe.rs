@@ -378,7 +378,8 @@ impl Estimator {
     }
 
     /// Returns whether the link's capacity is known, from an overload or from a probe.
-    fn is_limited(&self, now: Instant) -> bool {
+    #[must_use]
+    pub fn is_limited(&self, now: Instant) -> bool {
         self.is_narrow(now) || self.prober.has_found_limit()
     }
 

@@ -48,7 +48,7 @@ use crate::quota;
 use crate::relay::keys::RelaySecrets;
 use crate::relay::proxy::Direction;
 use crate::rtp::rtcp;
-use crate::stats::Stats;
+use crate::stats::{Hop, HopSample, Stats};
 use crate::transmit::TransmitQueue;
 
 use addresses::Addresses;
@@ -355,6 +355,22 @@ impl Engine {
             .iter()
             .filter(|(_, peer)| peer.transport.is_connected());
         connected.filter_map(|(id, peer)| Some((*id, peer.transport.destination()?)))
+    }
+
+    /// Returns the network path that ICE selected for one peer connection.
+    #[must_use]
+    pub fn path(&self, peer: PeerId) -> Option<Path> {
+        self.peers.get(&peer)?.transport.destination()
+    }
+
+    /// See [`Router::take_samples`].
+    pub fn take_samples(&mut self, now: Instant) -> Vec<(Hop, HopSample)> {
+        self.router.take_samples(now)
+    }
+
+    /// See [`Router::take_last_samples`].
+    pub fn take_last_samples(&mut self, now: Instant, peer: PeerId) -> Vec<(Hop, HopSample)> {
+        self.router.take_last_samples(now, peer)
     }
 
     /// Reports that the TCP send queue of `path` dropped video, because the client reads too

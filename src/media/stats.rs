@@ -11,6 +11,10 @@ use flotilla_model::unit::{Bitrate, Size};
 use crate::discard::DiscardCounts;
 use crate::id::PeerId;
 
+mod sample;
+
+pub use sample::{Counts, Hop, HopSample, LayerReason, Measured, TrackSample};
+
 /// A snapshot of the router's statistics.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
@@ -190,6 +194,8 @@ pub struct LinkStats {
     pub address: SocketAddr,
     /// Whether a ping on the link was answered within the last few seconds.
     pub is_up: bool,
+    /// Whether it is down, and has had time to come up.
+    pub has_timed_out: bool,
     /// The smoothed RTT, measured by pings on the link.
     pub rtt: Option<Duration>,
     /// Number of relay packets sent on this link.

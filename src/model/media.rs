@@ -100,6 +100,13 @@ impl ConnectionQuality {
         self.0
     }
 
+    /// Returns the mean opinion score, from 1 to 4.5 (ITU-T G.107, annex B).
+    #[must_use]
+    pub fn opinion_score(self) -> f32 {
+        let points = f32::from(self.0);
+        1.0 + 0.035 * points + 0.000_007 * points * (points - 60.0) * (100.0 - points)
+    }
+
     /// Returns the level that SDKs show.
     #[must_use]
     pub const fn level(self) -> QualityLevel {

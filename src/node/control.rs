@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 use flotilla_control::liveness::table::is_idle;
 use flotilla_control::reconcile::{ReconcileAction, Reconciler};
 use flotilla_model::State;
-use flotilla_model::event::Event;
+use flotilla_model::cluster::NodeState;
+use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_model::track::Kind;
 use flotilla_raft::{FeedError, Group};
 use tokio::sync::mpsc;
 use tracing::{debug, info, warn};
@@ -23,7 +25,7 @@ use crate::hub::Hub;
 use crate::mesh::Mesh;
 use crate::session::Sessions;
 use crate::shard::{ShardEvent, Shards};
-use crate::telemetry::Metrics;
+use crate::telemetry::{Metrics, kind_label};
 
 pub mod detector;
 pub mod detours;
@@ -101,6 +103,7 @@ impl Follower {
                         let before = &change.before;
                         self.takeover.history.decided(before, &state, &change.events);
                         self.outcomes.record(Instant::now(), self.node, &change.events);
+                        self.count_closed_rooms(&change);
                         if change.events.iter().any(Event::is_node_event) {
                             self.link(&state);
                         }
@@ -197,7 +200,34 @@ impl Follower {
         }
     }
 
+    fn count_closed_rooms(&self, change: &flotilla_raft::Change) {
+        for event in change.events.iter() {
+            if let Event::Room {
+                change: RoomEvent::Closed(room),
+                ..
+            } = event
+                && self.group.status().leader == Some(self.node)
+            {
+                self.metrics
+                    .room_duration
+                    .observe(change.at.0.saturating_sub(room.created_at.0) as f64 / 1e3);
+            }
+        }
+    }
+
     fn count(&self, state: &State) {
+        let mut nodes = [("serving", 0), ("draining", 0), ("lost", 0)];
+        for node in state.nodes.values() {
+            let index = match node.state {
+                NodeState::Serving => 0,
+                NodeState::Draining => 1,
+                NodeState::Lost { .. } => 2,
+            };
+            nodes[index].1 += 1;
+        }
+        for (label, count) in nodes {
+            self.metrics.nodes.with_label_values(&[label]).set(count);
+        }
         let mut rooms = 0;
         let participants = i64::from(state.participants_at(self.node));
         let mut published = [0; 2];
@@ -213,7 +243,11 @@ impl Follower {
         let viewers = self.hub.with_rooms(|rooms, _| rooms.local_viewers());
         self.metrics.audience.observe_viewers(viewers);
         self.metrics.participants.set(participants + viewers as i64);
-        for (kind, count) in ["audio", "video"].into_iter().zip(published) {
+        for (kind, count) in [Kind::Audio, Kind::Video]
+            .map(kind_label)
+            .into_iter()
+            .zip(published)
+        {
             self.metrics
                 .tracks_published
                 .with_label_values(&[kind])

@@ -29,6 +29,7 @@ pub mod run;
 pub mod secret;
 pub mod session;
 pub mod shard;
+pub mod stats;
 pub mod takeover;
 pub mod telemetry;
 mod tls;

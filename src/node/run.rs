@@ -192,7 +192,7 @@ impl Node {
                 arriving,
             ),
         );
-        let media = Media::start(&start, &member, ports.media, ports.secondary)?;
+        let media = Media::start(&start, &member, ports.media, ports.secondary, &clients)?;
         drop(stop_early_admin);
         let admin_port = admission.grpc("admin", ports.admin);
         let stop_admin_port =

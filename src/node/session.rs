@@ -25,7 +25,7 @@ use crate::hub::Hub;
 use crate::regions::Remote;
 use crate::shard::Shards;
 use crate::takeover::Takeover;
-use crate::telemetry::{Metrics, protocol_label};
+use crate::telemetry::Metrics;
 
 mod commit;
 mod link;
@@ -126,8 +126,7 @@ impl Sessions {
         let (admission, admitted) = oneshot::channel();
         let mut seed = [0; 32];
         rand::rng().fill_bytes(&mut seed);
-        let single = connect.parameters.single_peer_connection;
-        let protocol = connect.parameters.client.protocol;
+        let client = flotilla_signal::connect::client(&connect.parameters);
         let started = Instant::now();
         self.audience.handle_rejoin(&connect);
         let former = self.register_rejoin(&connect, &inbox);
@@ -146,18 +145,13 @@ impl Sessions {
             self.hub
                 .register(session.room(), session.sid(), session.identity(), &inbox);
         }
-        Task::new(self, session, single, inbox.clone(), link(admission)).spawn(receiver);
+        Task::new(self, session, &client, inbox.clone(), link(admission)).spawn(receiver);
         let ended = "the session ended during the join; another client with this identity may have replaced it";
         let result = admitted
             .await
             .unwrap_or_else(|_| Err(HttpError::unavailable(ended)));
-        let state = if result.is_ok() { "success" } else { "failure" };
-        self.metrics.joins.with_label_values(&[state]).inc();
         if result.is_ok() {
-            self.metrics
-                .join_latency
-                .with_label_values(&[protocol_label(protocol)])
-                .observe(started.elapsed().as_secs_f64() * 1000.0);
+            self.metrics.sessions.count_join(client.protocol, started);
         }
         result.map(|response| (inbox, response))
     }

@@ -18,6 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::lease::Lease;
+use flotilla_control::stats::Subject;
 use flotilla_media::command::{Channel, Command};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats, Output};
 use flotilla_media::event::Event;
@@ -25,7 +26,7 @@ use flotilla_media::path::{ConnectionId, Path, PathKind};
 use flotilla_media::peer::ice::Candidate;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_media::transmit::TransmitQueue;
-use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid};
+use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::routing::shard_of;
 use flotilla_net::priority;
 use flotilla_net::udp::{Socket, Waker};
@@ -37,6 +38,7 @@ use tracing::{error, info};
 use crate::inbox::{Inbox, Message};
 use crate::peers::{self, SessionKey};
 use crate::telemetry::Metrics;
+use crate::telemetry::hops::ForwardLatency;
 use crate::telemetry::media::Exported;
 
 pub mod closed;
@@ -48,6 +50,7 @@ pub mod paths;
 pub mod recorders;
 mod relay_health;
 mod reports;
+pub mod samples;
 pub mod turn;
 
 pub use relay_health::RelayHealth;
@@ -57,6 +60,7 @@ use connections::Connections;
 use fenced::{Fenced, STALL_THRESHOLD, lateness};
 use pace::{LoadMeter, ReadPause};
 use reports::Reports;
+use samples::{Change, Departure, Report};
 
 /// Capacity of the command queue. When it is full, senders wait and lossy data is dropped.
 const COMMANDS_MAX: usize = 16 * 1024;
@@ -79,7 +83,7 @@ pub enum ShardCommand {
     /// Passes a command to the media engine.
     Engine(Command),
     /// Registers the inbox that receives the events of a session's peer connections.
-    Attach(SessionKey, ParticipantSid, Inbox),
+    Attach(SessionKey, Box<Subject>, Inbox),
     /// Transfers a client's TCP or TURN connection to this shard.
     Connection(Box<Connection>),
     /// Queries whether a peer connection on this shard has this ICE ufrag.
@@ -89,7 +93,9 @@ pub enum ShardCommand {
     /// Sets what a recorder gets.
     Record(Box<recorders::Subscriptions>),
     /// Unregisters a session and closes its peer connections.
-    Detach(SessionKey),
+    Detach(SessionKey, Option<Departure>),
+    /// Reports a sample of each hop.
+    Sample,
     /// Closes a session's peer connections and starts forwarding the client's packets to the new
     /// home. Replies with the connection snapshots.
     StartProxy(
@@ -248,6 +254,7 @@ impl Shards {
         read_interval: Duration,
         lease: &Lease,
         metrics: &Arc<Metrics>,
+        statistics: &mpsc::Sender<Report>,
     ) -> io::Result<(Self, mpsc::Receiver<ShardEvent>)> {
         let (events, events_out) = mpsc::channel(EVENTS_MAX);
         let mut shards = Self {
@@ -287,6 +294,9 @@ impl Shards {
                 config,
                 metrics: metrics.clone(),
                 exported: Exported::default(),
+                statistics: statistics.clone(),
+                sampled_at: UnixMillis(crate::clock::wall_clock_ms()),
+                latency: metrics.hops.forward_latency(),
                 poll_at: None,
                 lease: lease.clone(),
                 fenced: None,
@@ -386,6 +396,9 @@ struct Shard {
     config: EngineConfig,
     metrics: Arc<Metrics>,
     exported: Exported,
+    statistics: mpsc::Sender<Report>,
+    sampled_at: UnixMillis,
+    latency: ForwardLatency,
     /// When the engine must be polled again.
     poll_at: Option<Instant>,
     lease: Lease,
@@ -477,6 +490,9 @@ impl Shard {
             let until = read_at.min(self.poll_at.unwrap_or(read_at));
             let done = Instant::now();
             self.load.record(now, done);
+            if count > 0 {
+                self.latency.record(done - now);
+            }
             if until > done {
                 std::thread::sleep(until - done);
             }
@@ -508,8 +524,9 @@ impl Shard {
                         break;
                     }
                 }
-                Ok(ShardCommand::Attach(session, sid, inbox)) => {
-                    self.sessions.insert(session, (sid, inbox));
+                Ok(ShardCommand::Attach(session, subject, inbox)) => {
+                    self.sessions.insert(session, (subject.sid.clone(), inbox));
+                    self.report(Change::Began(session, subject));
                 }
                 Ok(ShardCommand::Connection(connection)) => self.connections.add(now, connection),
                 Ok(ShardCommand::HasUfrag(ufrag, answer)) => {
@@ -519,12 +536,10 @@ impl Shard {
                     _ = answer.send(engine.has_standby_path(session.peer(Target::Publisher)))
                 }
                 Ok(ShardCommand::Record(given)) => self.set_recorder(now, engine, *given),
-                Ok(ShardCommand::Detach(session)) => {
-                    self.sessions.remove(&session);
-                    for peer in session.peers() {
-                        engine.handle_command(now, Command::ClosePeer { peer });
-                    }
+                Ok(ShardCommand::Detach(session, departure)) => {
+                    self.detach(now, engine, session, departure)
                 }
+                Ok(ShardCommand::Sample) => self.sample(now, engine),
                 Ok(ShardCommand::StartProxy(session, to, answer)) => {
                     // Flush first, so that queued datagrams leave before the new home starts
                     // sending. Also deliver pending events while the local session still exists.
@@ -772,6 +787,12 @@ impl Shard {
                             }
                         }
                     }
+                }
+                Event::Connected { peer } => {
+                    self.report(Change::Paths(Vec::from_iter(
+                        Some(peer).zip(engine.path(peer)),
+                    )));
+                    self.dispatch_to_session(event);
                 }
                 event => self.dispatch_to_session(event),
             }

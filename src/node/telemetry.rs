@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use flotilla_config::Config;
 use flotilla_model::id::NodeId;
+use flotilla_model::track::{Kind, Source};
 use flotilla_net::tcp::PortMetrics;
 use prometheus::core::{MetricVec, MetricVecBuilder};
 use prometheus::{
@@ -19,10 +20,12 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 pub mod audience;
 mod escape;
+pub mod hops;
 pub mod media;
 mod rate_limit;
 mod regions;
 pub mod services;
+pub mod sessions;
 
 use escape::EscapingWriter;
 use rate_limit::LogLimiter;
@@ -162,13 +165,45 @@ impl<B: MetricVecBuilder> Family<MetricVec<B>> {
     pub fn with_label_values(&self, values: &[&'static str]) -> B::M {
         self.0.with_label_values(values)
     }
+
+    /// Exports a metric as 0, because `rate` misses the first increase of a new series.
+    fn declare(&self, values: &[&'static str]) {
+        drop(self.with_label_values(values));
+    }
 }
 
-/// Returns `value` if it is in `list`, and `"other"` otherwise.
+impl Counters {
+    /// Increases the counter with these label values.
+    pub fn add(&self, values: &[&'static str], count: u64) {
+        self.with_label_values(values).inc_by(count);
+    }
+}
+
+impl Histograms {
+    /// Adds a value to the histogram with these label values.
+    pub fn observe(&self, values: &[&'static str], value: f64) {
+        self.with_label_values(values).observe(value);
+    }
+}
+
+/// Returns the name of a `livekit.TrackType`.
 #[must_use]
-fn known_label(value: &str, list: &[&'static str]) -> &'static str {
-    let known = list.iter().copied().find(|known| *known == value);
-    known.unwrap_or("other")
+pub const fn kind_label(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Audio => "AUDIO",
+        Kind::Video => "VIDEO",
+    }
+}
+
+fn source_label(source: Source) -> &'static str {
+    flotilla_signal::proto::TrackSource::try_from(source as i32)
+        .unwrap_or_default()
+        .as_str_name()
+}
+
+/// Returns `value` if it is in `list`.
+fn known_label(value: &str, list: &[&'static str]) -> Option<&'static str> {
+    list.iter().copied().find(|known| *known == value)
 }
 
 /// Returns the metric label for a client's LiveKit protocol version.
@@ -178,7 +213,7 @@ pub fn protocol_label(protocol: impl std::fmt::Display) -> &'static str {
         "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16",
         "17", "18", "19", "20", "21", "22", "23", "24", "25", "26", "27", "28", "29", "30", "31",
     ];
-    known_label(&protocol.to_string(), &PROTOCOLS)
+    known_label(&protocol.to_string(), &PROTOCOLS).unwrap_or("other")
 }
 
 /// Returns the metric label for an HTTP response status.
@@ -188,7 +223,7 @@ pub fn status_label(status: u16) -> &'static str {
         "101", "200", "204", "400", "401", "403", "404", "405", "406", "408", "409", "412", "413",
         "415", "422", "426", "429", "500", "501", "503",
     ];
-    known_label(&status.to_string(), &STATUSES)
+    known_label(&status.to_string(), &STATUSES).unwrap_or("other")
 }
 
 /// Every metric of the process.
@@ -200,12 +235,20 @@ pub struct Metrics {
     pub participants: IntGauge,
     /// Tracks published on this node, by kind.
     pub tracks_published: Gauges,
-    /// Joins, by outcome.
-    pub joins: Counters,
-    /// Milliseconds from the upgrade request to the join response.
-    pub join_latency: Histograms,
-    /// Session duration in milliseconds.
-    pub session_duration: Histogram,
+    /// Seconds from the creation of a room until it closes. The leader counts them.
+    pub room_duration: Histogram,
+    /// Metrics about joins, signalling and tracks.
+    pub sessions: sessions::SessionMetrics,
+    /// Metrics about uplinks, relays and downlinks.
+    pub hops: hops::HopMetrics,
+    /// Seconds that a write to the disk takes.
+    pub fsync: prometheus::Gauge,
+    /// Serving nodes of this region that do not answer relay packets.
+    pub relay_links_down: IntGauge,
+    /// The nodes of this region, by state.
+    pub nodes: Gauges,
+    node_packets: Gauges,
+    turn_connections: Gauges,
     /// Number of server API (Twirp) requests.
     pub twirp_requests: Counters,
     /// API request latency in milliseconds.
@@ -346,25 +389,38 @@ impl Metrics {
                 "Tracks published on this node",
                 &["kind"],
             )?,
-            joins: make.counters("livekit_participant_join_total", "Joins", &["state"])?,
-            join_latency: make.histograms(
-                "livekit_session_join_latency_ms",
-                "Time from the upgrade request to the join response",
-                &["protocol_version"],
+            room_duration: make.histogram(
+                "livekit_room_duration_seconds",
+                "Duration of rooms",
+                &[5.0, 10.0, 60.0, 3e2, 6e2, 1.8e3, 3.6e3, 7.2e3, 1.8e4, 3.6e4],
             )?,
-            session_duration: make.histogram(
-                "livekit_session_duration_ms",
-                "Duration of sessions",
+            sessions: sessions::SessionMetrics::new(&make)?,
+            hops: hops::HopMetrics::new(&make)?,
+            fsync: make.register(prometheus::Gauge::new(
+                "flotilla_fsync_seconds",
+                "Mean time of the recent writes to the disk",
+            )?)?,
+            relay_links_down: make.gauge(
+                "flotilla_relay_links_down",
+                "Serving nodes of this region that do not answer relay packets",
             )?,
+            nodes: make.gauges("flotilla_nodes", "Nodes of this region", &["state"])?,
+            node_packets: make.gauges(
+                "livekit_node_packet_total",
+                "Datagrams that the media ports have sent or dropped",
+                &["type"],
+            )?,
+            turn_connections: make.gauges("livekit_connection_total", "TURN allocations", &["kind"])?,
             twirp_requests: make.counters(
                 "livekit_node_twirp_request_status",
                 "Server API requests",
                 &["service", "method", "status", "code"],
             )?,
-            twirp_latency: make.histograms(
+            twirp_latency: make.bucketed(
                 "livekit_node_twirp_request_latency_ms",
                 "Time that server API requests took",
                 &["service", "method", "status"],
+                &[5.0, 10.0, 25.0, 50.0, 1e2, 250.0, 5e2, 1e3, 2.5e3, 5e3, 1e4, 3e4, 6e4],
             )?,
             signal_refused: make.counters(
                 "flotilla_signal_messages_refused_total",
@@ -558,12 +614,38 @@ impl Metrics {
             )?,
             registry: registry.clone(),
         };
+        metrics.takeovers.declare(&["crashed"]);
         Ok(Arc::new(metrics))
     }
 
     /// Renders all metrics in the Prometheus text format.
     #[must_use]
     pub fn render(&self) -> String {
+        // LiveKit has these values under other names and types.
+        for (family, label, value) in [
+            (
+                &self.node_packets,
+                "out",
+                self.datagrams_sent.get().cast_signed(),
+            ),
+            (
+                &self.node_packets,
+                "dropped",
+                self.datagrams_unsent.get().cast_signed(),
+            ),
+            (
+                &self.turn_connections,
+                "incoming",
+                self.turn_allocations.get(),
+            ),
+            (
+                &self.turn_connections,
+                "outgoing",
+                self.turn_allocations.get(),
+            ),
+        ] {
+            family.with_label_values(&[label]).set(value);
+        }
         let mut text = Vec::new();
         // Encoding into memory fails only if two metric families share a name, which `new` rules
         // out.
@@ -574,7 +656,7 @@ impl Metrics {
     }
 }
 
-/// Histogram bucket bounds in milliseconds, covering both latencies and session durations.
+/// The default bucket bounds of a histogram, in milliseconds.
 const BUCKETS_MS: [f64; 12] = [
     1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 1e3, 5e3, 6e4, 6e5, 3.6e6,
 ];
@@ -613,8 +695,13 @@ impl Registrar<'_> {
             .map(Family)
     }
 
-    fn histogram(&self, name: &str, help: &str) -> Result<Histogram, prometheus::Error> {
-        let options = HistogramOpts::new(name, help).buckets(BUCKETS_MS.to_vec());
+    fn histogram(
+        &self,
+        name: &str,
+        help: &str,
+        buckets: &[f64],
+    ) -> Result<Histogram, prometheus::Error> {
+        let options = HistogramOpts::new(name, help).buckets(buckets.to_vec());
         self.register(Histogram::with_opts(options)?)
     }
 
@@ -624,7 +711,17 @@ impl Registrar<'_> {
         help: &str,
         labels: &[&str],
     ) -> Result<Histograms, prometheus::Error> {
-        let options = HistogramOpts::new(name, help).buckets(BUCKETS_MS.to_vec());
+        self.bucketed(name, help, labels, &BUCKETS_MS)
+    }
+
+    fn bucketed(
+        &self,
+        name: &str,
+        help: &str,
+        labels: &[&str],
+        buckets: &[f64],
+    ) -> Result<Histograms, prometheus::Error> {
+        let options = HistogramOpts::new(name, help).buckets(buckets.to_vec());
         self.register(HistogramVec::new(options, labels)?)
             .map(Family)
     }
@@ -654,7 +751,7 @@ mod tests {
     fn metrics_use_livekit_names_and_node_labels() {
         let metrics = Metrics::new(NodeId(3)).expect("metric names are unique");
         metrics.rooms.set(2);
-        metrics.joins.with_label_values(&["success"]).inc();
+        metrics.sessions.count_join(16, std::time::Instant::now());
         let text = metrics.render();
         // Check each label separately, because their order is unspecified.
         for (metric, parts) in [
@@ -667,8 +764,8 @@ mod tests {
                 ],
             ),
             (
-                "livekit_participant_join_total{",
-                [r#"state="success""#, r#"node_type="SERVER""#, "} 1"],
+                "livekit_node_service_operation{",
+                [r#"status="success""#, r#"node_type="SERVER""#, "} 1"],
             ),
         ] {
             let line = text.lines().find(|line| line.starts_with(metric));

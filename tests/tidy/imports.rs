@@ -19,6 +19,7 @@ const NODE: &[&str] = &[
     "audience",
     "regions",
     "hub",
+    "stats",
     "shard",
     "inbox",
     "data_dir",

@@ -14,6 +14,7 @@ use self::client::{Client, TlsFiles};
 
 mod client;
 mod json;
+mod participant;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -128,6 +129,16 @@ enum AdminCommand {
     Participants {
         /// Room name.
         room: String,
+    },
+    /// Say which hop makes a participant's media bad, and show its statistics. Works for an hour after it has left.
+    Participant {
+        /// Room name.
+        room: String,
+        /// Participant identity.
+        identity: String,
+        /// Also show each hop over time.
+        #[arg(long)]
+        history: bool,
     },
     /// List the tracks of a room.
     Tracks {
@@ -348,6 +359,17 @@ async fn execute(
                 table::participants(&list.entries),
             )
         }
+        AdminCommand::Participant {
+            room,
+            identity,
+            history,
+        } => {
+            let stats = client.participant_stats(room, identity).await?;
+            (
+                json::render("GetParticipantStatsResponse", &stats),
+                participant::report(&stats, history),
+            )
+        }
         AdminCommand::Tracks { room } => {
             let list = client.tracks(&room).await?;
             (json::tracks(&list), table::tracks(&list.entries))
@@ -480,6 +502,7 @@ async fn change(
         | AdminCommand::Rooms
         | AdminCommand::Room { .. }
         | AdminCommand::Participants { .. }
+        | AdminCommand::Participant { .. }
         | AdminCommand::Tracks { .. }
         | AdminCommand::Routes { .. }
         | AdminCommand::Takeovers

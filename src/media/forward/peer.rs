@@ -63,6 +63,12 @@ pub struct Peer {
     pub report_at: Instant,
     /// Last REMB estimate sent to the peer, in bits per second.
     pub remb_bps: u64,
+    /// The RTT from the peer's receiver reports, or from its answer to an RRTR.
+    pub reported_rtt: Option<Duration>,
+    /// Whether the peer's receiver reports give the RTT, so that it needs no RRTR.
+    pub has_reports: bool,
+    /// When the next RRTR is due.
+    pub reference_time_at: Instant,
     rtt: Option<Duration>,
     /// One bit for each of the last 32 seconds, set if the loss was high.
     unstable: u32,
@@ -91,6 +97,9 @@ impl Peer {
             quality: QualityMeter::default(),
             report_at: now,
             remb_bps: 0,
+            reported_rtt: None,
+            has_reports: false,
+            reference_time_at: now,
             rtt: None,
             unstable: 0,
         }
@@ -100,6 +109,12 @@ impl Peer {
     #[must_use]
     pub fn rtt(&self) -> Duration {
         self.rtt.unwrap_or(RTT_DEFAULT)
+    }
+
+    /// Returns the RTT for statistics.
+    #[must_use]
+    pub fn measured_rtt(&self) -> Option<Duration> {
+        self.reported_rtt.or(self.rtt)
     }
 
     /// Adds a sample to the smoothed RTT.

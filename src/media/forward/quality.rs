@@ -56,6 +56,16 @@ pub struct QualityMeter {
 }
 
 impl QualityMeter {
+    /// Returns the quality after the last sample.
+    #[must_use]
+    pub const fn current(&self) -> ConnectionQuality {
+        if self.silent_samples >= SAMPLES {
+            ConnectionQuality::LOST
+        } else {
+            self.score
+        }
+    }
+
     /// Records the quality of one track.
     pub fn observe(&mut self, quality: ConnectionQuality) {
         self.worst = self.worst.min(quality);

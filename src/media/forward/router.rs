@@ -45,6 +45,7 @@ mod media;
 mod quality;
 mod relays;
 mod rings;
+mod samples;
 mod stats;
 mod timer;
 
@@ -127,6 +128,7 @@ pub struct Router {
     discards: DiscardCounts,
     /// Accumulated traffic counters of tracks that have been removed.
     removed_traffic: Traffic,
+    samples: samples::Samples,
 }
 
 impl Router {
@@ -156,6 +158,7 @@ impl Router {
             events: VecDeque::with_capacity(64),
             discards: DiscardCounts::default(),
             removed_traffic: Traffic::default(),
+            samples: samples::Samples::default(),
         }
     }
 
@@ -388,9 +391,10 @@ impl Router {
     }
 
     /// Removes a local or relayed track, with its subscriptions and relays.
-    pub fn unpublish(&mut self, _now: Instant, track: &TrackSid) {
+    pub fn unpublish(&mut self, now: Instant, track: &TrackSid) {
         if let Some(key) = self.by_sid.remove(track) {
-            let track = self.tracks.remove(key);
+            let mut track = self.tracks.remove(key);
+            self.samples.add_track(now, &mut track, &self.peers, true);
             self.removed_traffic += track.traffic();
             self.by_hash.remove(&track.reference.hash);
             self.timers.run_soon();
@@ -421,13 +425,22 @@ impl Router {
     }
 
     /// Removes a peer's subscription to a track.
-    pub fn unsubscribe(&mut self, _now: Instant, peer: PeerId, track: &TrackSid) {
+    pub fn unsubscribe(&mut self, now: Instant, peer: PeerId, track: &TrackSid) {
         let Some(&key) = self.by_sid.get(track) else {
             return;
         };
-        self.tracks[key].remove_subscription(peer);
-        self.remove_if_unused(key);
+        self.end_subscription(now, key, peer);
         self.timers.run_soon();
+    }
+
+    fn end_subscription(&mut self, now: Instant, key: usize, peer: PeerId) {
+        let track = &mut self.tracks[key];
+        if let Ok(index) = track.find_subscription(peer) {
+            self.samples
+                .add_subscription(now, (track, index), &self.peers, true);
+            track.remove_subscription(index);
+        }
+        self.remove_if_unused(key);
     }
 
     /// Updates the settings of a subscription.
@@ -521,18 +534,18 @@ impl Router {
 
     /// Removes a peer and its subscriptions. Its published tracks lose their source.
     pub fn remove_peer(&mut self, now: Instant, peer: PeerId) {
-        self.peers.remove(&peer);
         self.publishers.remove(&peer);
         let keys: Vec<usize> = self.tracks.iter().map(|(key, _)| key).collect();
         for key in keys {
             let track = &mut self.tracks[key];
             if track.source == TrackSource::Local(peer) {
+                self.samples.add_source(track, &self.peers, true);
                 let kind = track.kind;
                 track.set_source(now, TrackSource::Pending, kind, REORDER_CLIENT);
             }
-            track.remove_subscription(peer);
-            self.remove_if_unused(key);
+            self.end_subscription(now, key, peer);
         }
+        self.peers.remove(&peer);
         self.timers.run_soon();
     }
 

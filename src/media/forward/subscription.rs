@@ -25,6 +25,7 @@ use crate::rtp::sequence::distance_32;
 use crate::send::report::{REPORT_INTERVAL, Reports};
 use crate::send::retransmit::Retransmissions;
 use crate::send::segment::{History, Segment};
+use crate::stats::Counts;
 use crate::wire::{RtpSink, Wire};
 
 mod catch_up;
@@ -107,10 +108,10 @@ pub struct Subscription {
 pub struct Cold {
     /// State of RTCP sender and receiver reports.
     pub reports: Reports,
-    /// Number of packets that the subscriber requested by NACK.
-    pub nacks: u64,
-    /// Number of key frame requests from the subscriber.
-    pub plis: u64,
+    /// The totals of feedback, loss and retransmissions.
+    pub counts: Counts,
+    /// The totals at the last sample.
+    sampled: Counts,
     /// The publisher's connection quality, as last reported to the subscriber.
     pub publisher_quality: Option<ConnectionQuality>,
     /// The earliest time to request a key frame for a layer switch.
@@ -121,7 +122,7 @@ pub struct Cold {
     pub retransmissions: Retransmissions,
     /// Number of audio packets sent again as delayed copies.
     pub copies: u64,
-    audio: repair::AudioRepair,
+    losses: repair::LossState,
     /// Whether the client showed the track before a takeover.
     pub has_resumed: bool,
     /// Whether the first allocated layer was that of the previous home.
@@ -205,14 +206,14 @@ impl Subscription {
             report_at: None,
             cold: Box::new(Cold {
                 reports: Reports::default(),
-                nacks: 0,
-                plis: 0,
+                counts: Counts::default(),
+                sampled: Counts::default(),
                 publisher_quality: None,
                 key_frame_at: now,
                 switches: 0,
                 retransmissions: Retransmissions::default(),
                 copies: 0,
-                audio: Default::default(),
+                losses: Default::default(),
                 has_resumed: false,
                 has_restored_layer: false,
                 follows_other_track: false,
@@ -268,6 +269,21 @@ impl Subscription {
             && !self.cold.connected
             && self.cold.section.is_some()
             && self.wanted() != Quality::Off
+    }
+
+    /// Returns whether the subscriber's TCP connection is congested.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.cold.is_stalled
+    }
+
+    /// Returns the increase of the counters since the last call.
+    pub fn take_counts(&mut self) -> Counts {
+        self.cold.sampled.advance(Counts {
+            packets: self.packets,
+            bytes: self.bytes,
+            ..self.cold.counts
+        })
     }
 
     /// Returns the outbound SSRC, if negotiated.
@@ -327,7 +343,7 @@ impl Subscription {
                 self.last_sent = (1 << 16) + u64::from(start.sequence & 0x7fff);
                 self.cold.repair_sequence = start.repair_sequence & 0x7fff;
                 self.cold.reports = Reports::default();
-                self.cold.audio = Default::default();
+                self.cold.losses = Default::default();
                 self.report_at = None;
                 self.is_started = false;
                 self.is_restored = false;
@@ -449,6 +465,7 @@ impl Subscription {
             self.advance(packet.stored);
             self.send(packet, self.segment, sink)
         } else if self.segment.contains(sequence) {
+            self.cold.losses.late += 1;
             self.send(packet, self.segment, sink)
         } else {
             let Segment {
@@ -477,6 +494,7 @@ impl Subscription {
         if let Some(segment) = found
             && self.is_active()
         {
+            self.cold.losses.late += 1;
             self.send(packet, segment, sink);
         }
     }

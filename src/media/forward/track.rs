@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::{NodeId, TrackSid, fnv1a};
 use flotilla_model::media::ConnectionQuality;
-use flotilla_model::track::{Encryption, Kind, Quality, Track as TrackInfo, TrackCodec};
+use flotilla_model::track::{Encryption, Kind, Quality, Source, Track as TrackInfo, TrackCodec};
 
 use crate::codec::Codec;
 use crate::command::PeerId;
@@ -26,7 +26,7 @@ use crate::receive::stream::{Accepted, Stream};
 use crate::receive::svc::Splitter;
 use crate::relay::link::Link;
 use crate::relay::message::TrackRef;
-use crate::stats::{TrackSource, Traffic};
+use crate::stats::{Counts, TrackSource, Traffic};
 use crate::wire::{RtpSink, Wire};
 
 pub mod cache;
@@ -132,6 +132,10 @@ pub struct Track {
     pub kind: Kind,
     /// The publishing peer or upstream node.
     pub source: TrackSource,
+    /// What the publisher captures.
+    pub capture: Source,
+    /// The totals of the current source at the last sample.
+    pub sampled: Counts,
     /// Whether the publisher or the server API muted the track.
     pub is_muted: bool,
     /// Whether payloads are end-to-end encrypted.
@@ -229,6 +233,8 @@ impl Track {
             reference: TrackRef { hash, epoch: 0 },
             kind,
             source: TrackSource::Pending,
+            capture: Source::Unknown,
+            sampled: Counts::default(),
             is_muted: false,
             is_encrypted: false,
             has_b_frames: false,
@@ -265,6 +271,7 @@ impl Track {
         self.kind = kind;
         self.removed_traffic = self.traffic_without_outputs();
         self.svc = None;
+        self.sampled = Counts::default();
         let count = match kind {
             Kind::Audio => 1,
             Kind::Video => self.layers.len().max(LAYERS_MAX),
@@ -323,8 +330,9 @@ impl Track {
         }
     }
 
-    /// Copies the mute and encryption flags from the track's entry in the replicated state.
+    /// Copies the capture source and the flags from the track's entry in the replicated state.
     pub fn set_flags(&mut self, now: Instant, info: &TrackInfo) {
+        self.capture = info.source;
         self.is_encrypted = info.encryption != Encryption::None;
         self.set_muted(now, info.muted);
     }

@@ -109,6 +109,12 @@ pub struct Counters {
     pub bytes: u64,
     /// Packets received by retransmission.
     pub repaired: u64,
+    /// Sequence numbers that the stream has passed.
+    pub expected: u64,
+    /// Those whose first transmission had not arrived by then.
+    pub missed: u64,
+    /// First transmissions that arrived later.
+    pub reordered: u64,
     /// Duplicate packets.
     pub duplicates: u64,
     /// Key frames whose first packet was received.
@@ -478,11 +484,14 @@ impl Stream {
                     if use_nack {
                         self.nack.lost_below(now, sequence + 1, self.first);
                     }
+                    self.counters.expected += self.first - sequence;
+                    self.counters.missed += self.first - sequence;
                     self.first = sequence;
                 }
                 let repaired = self.nack.arrived(now, sequence, arrival.origin);
                 is_repair |= repaired.was_requested;
                 round_trip = repaired.round_trip;
+                self.counters.reordered += u64::from(!is_repair);
             }
             Some(highest) => {
                 if sequence > highest + 1 && use_nack && !self.expects_gap {
@@ -491,6 +500,8 @@ impl Stream {
                 if self.expects_gap && sequence > highest + 1 {
                     self.key_frame = None;
                 }
+                self.counters.expected += sequence - highest;
+                self.counters.missed += sequence - highest - u64::from(!is_repair);
                 self.highest = Some(sequence);
                 self.expects_gap = false;
                 self.nack.advanced(now, sequence);

@@ -21,6 +21,9 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(4);
 /// RTT assumed before the first measurement.
 const RTT_DEFAULT: Duration = Duration::from_millis(50);
 
+/// A larger gap in the packet counter is no loss: the sender's engine has restarted.
+const GAP_MAX: u64 = 1 << 24;
+
 /// The local inputs to a link's key derivation.
 #[derive(Clone, Copy)]
 pub struct Local<'a> {
@@ -75,6 +78,12 @@ pub struct Link {
     pub loss: LossMeter,
     /// The redundancy of outgoing media.
     pub protection: Protection,
+    /// The smoothed difference between the RTTs of consecutive pings.
+    pub jitter: Option<Duration>,
+    latest_rtt: Option<Duration>,
+    /// The packets received and lost before the current sample.
+    sampled: (u64, u64),
+    created_at: Instant,
     sealing: DirectionKey,
     /// One key for each accepted secret.
     opening: Vec<DirectionKey>,
@@ -110,6 +119,10 @@ impl Link {
             packets_received: 0,
             loss: LossMeter::default(),
             protection: Protection::default(),
+            jitter: None,
+            latest_rtt: None,
+            sampled: (0, 0),
+            created_at: now,
             sealing: DirectionKey::derive(&local.secrets.current, local.shard, local.end, remote),
             opening: (local.secrets.accepted())
                 .map(|secret| DirectionKey::derive(secret, local.shard, remote, local.end))
@@ -156,6 +169,25 @@ impl Link {
             _ => 0,
         };
         sent.saturating_sub(self.packets_received)
+    }
+
+    /// Returns whether the link is down, and has had time to come up.
+    #[must_use]
+    pub fn has_timed_out(&self, now: Instant) -> bool {
+        !self.is_up(now) && now >= self.created_at + LINK_TIMEOUT
+    }
+
+    /// Returns the numbers of expected and of lost packets since [`Self::start_sample`].
+    #[must_use]
+    pub fn sampled_loss(&self) -> (u64, u64) {
+        let gap = self.packets_lost().saturating_sub(self.sampled.1);
+        let lost = if gap > GAP_MAX { 0 } else { gap };
+        (self.packets_received - self.sampled.0 + lost, lost)
+    }
+
+    /// Begins the interval of [`Self::sampled_loss`].
+    pub fn start_sample(&mut self) {
+        self.sampled = (self.packets_received, self.packets_lost());
     }
 
     /// Encrypts and sends the message that `write` builds. Does nothing if the message is empty or
@@ -229,6 +261,10 @@ impl Link {
         if let Some((_, sent)) = self.ping.take_if(|(expected, _)| *expected == number) {
             self.last_pong = Some(now);
             let sample = now.saturating_duration_since(sent);
+            if let Some(before) = self.latest_rtt.replace(sample) {
+                self.jitter =
+                    Some((self.jitter.unwrap_or_default() * 15 + sample.abs_diff(before)) / 16);
+            }
             self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         }
     }

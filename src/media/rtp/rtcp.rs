@@ -113,6 +113,13 @@ pub enum Packet<'a> {
     Twcc(&'a [u8]),
     /// An extended report with an RRTR block. Other blocks are ignored.
     ReferenceTime(ReferenceTime),
+    /// An extended report that answers an RRTR, and has none itself (RFC 3611 /// An unsupported packet type.4.5).
+    Dlrr {
+        /// The answered RRTR.
+        to: ReferenceTime,
+        /// Time since its arrival, in 1/65,536 s.
+        delay: u32,
+    },
     /// An unsupported packet type.
     Other,
 }
@@ -234,6 +241,16 @@ fn extended_report(body: &[u8]) -> Result<Packet<'_>, Discard> {
             }
             BLOCK_RRTR => return Err(Discard::Malformed),
             BLOCK_DLRR if words % 3 != 0 => return Err(Discard::Malformed),
+            BLOCK_DLRR if words > 0 && matches!(packet, Packet::Other) => {
+                let to = ReferenceTime {
+                    ssrc: word(block, 4),
+                    time: word(block, 8),
+                };
+                packet = Packet::Dlrr {
+                    to,
+                    delay: word(block, 12),
+                };
+            }
             _ => {}
         }
     }
@@ -417,6 +434,17 @@ impl<'a> Writer<'a> {
         body[4] = 1;
         body[5] = name.len() as u8;
         body[6..6 + name.len()].copy_from_slice(name);
+        true
+    }
+
+    /// Appends an RRTR with this NTP timestamp (RFC 3611 /// Appends the answer to an RRTR4.4).
+    pub fn reference_time(&mut self, sender: u32, ntp: u64) -> bool {
+        let Some(body) = self.reserve(0, EXTENDED_REPORT, 16) else {
+            return false;
+        };
+        body[..4].copy_from_slice(&sender.to_be_bytes());
+        body[4..8].copy_from_slice(&[BLOCK_RRTR, 0, 0, 2]);
+        body[8..].copy_from_slice(&ntp.to_be_bytes());
         true
     }
 

@@ -25,7 +25,8 @@ pub struct Reports {
     packets_lost: i32,
     /// Fraction lost in 1/256, from the latest receiver report.
     fraction_lost: u8,
-    has_report: bool,
+    /// Interarrival jitter in RTP ticks, from the latest receiver report.
+    pub jitter: Option<u32>,
     /// The RRTR that the next sender report answers, and its arrival time.
     pub reference_time: Option<(ReferenceTime, Instant)>,
 }
@@ -39,7 +40,7 @@ impl Reports {
 
     /// Updates loss and RTT from a subscriber's report block.
     pub fn received(&mut self, now: Instant, block: &ReportBlock) {
-        self.has_report = true;
+        self.jitter = Some(block.jitter);
         self.packets_lost = block.packets_lost;
         self.fraction_lost = block.fraction_lost;
         let sent = self
@@ -60,7 +61,7 @@ impl Reports {
     /// the SSRC to its media section.
     #[must_use]
     pub fn has_report(&self) -> bool {
-        self.has_report
+        self.jitter.is_some()
     }
 
     /// Returns the smoothed RTT, if measured.

@@ -29,7 +29,7 @@ use crate::audience::Audience;
 use crate::hub::Hub;
 use crate::mesh::Mesh;
 use crate::shard::RelayHealth;
-use crate::shard::paths::PathService;
+use crate::stats::Stats as CallStats;
 use crate::takeover::history::History;
 
 mod auth;
@@ -43,6 +43,7 @@ mod read;
 mod regions;
 mod relay_stats;
 mod service;
+mod stats;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -98,8 +99,8 @@ pub struct AdminContext {
     pub audience: Audience,
     /// Callback that collects the statistics of each shard's media engine.
     pub media: MediaStats,
-    /// Queries any node for the ICE candidate pairs that its participants use.
-    pub paths: PathService,
+    /// Queries the other nodes for their measurements.
+    pub stats: CallStats,
     /// History of recent takeovers.
     pub takeovers: History,
     /// Whether the node's start is unfinished. Its state may then be older than before its restart.

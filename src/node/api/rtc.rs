@@ -235,6 +235,7 @@ async fn open(
             send_and_close(socket, &resume_removal(reason), limit).await
         }),
         Err(refusal) => {
+            shared.metrics.sessions.count_refusal(refusal.status);
             shared
                 .metrics
                 .upgrades_refused

@@ -73,18 +73,22 @@ async fn call(
         Err(_) => ("RoomService", "other"),
     };
     let result = answer(&shared, method, &mut head, body).await;
+    let code = result.as_ref().err().map_or("", |error| error.code.name());
     let response = result
         .unwrap_or_else(|error| respond(error.status(), "application/json", error.body().into()));
     // The node that the caller has reached counts the call.
     if head.extensions.get::<Forwarded>().is_some() {
         return response;
     }
-    let code = response.status().as_u16();
-    let status = if code == 200 { "success" } else { "failure" };
+    let status = match response.status().as_u16() {
+        400..500 => "4xx",
+        500.. => "5xx",
+        other => status_label(other),
+    };
     shared
         .metrics
         .twirp_requests
-        .with_label_values(&[name, label, status, status_label(code)])
+        .with_label_values(&[name, label, status, code])
         .inc();
     shared
         .metrics

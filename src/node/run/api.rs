@@ -151,7 +151,7 @@ pub(super) fn serve_admin(
         mesh: member.mesh.clone(),
         hub: member.hub.clone(),
         audience: member.audience.clone(),
-        paths: member.paths.clone(),
+        stats: member.stats.clone(),
         media: media_stats(shards),
         takeovers: member.takeover.history.clone(),
         is_starting: start.is_starting.clone(),

@@ -12,7 +12,7 @@ use flotilla_media::peer::sdp::codec::FormatSet;
 use flotilla_net::udp::{Socket, Waker};
 use tokio::sync::mpsc;
 
-use super::{Member, Start};
+use super::{ClientRuntime, Member, Start};
 use crate::shard::{ShardCommand, ShardEvent, Shards};
 
 /// Maximum time to withhold a SACK while a client's reliable message is replicated to other nodes.
@@ -32,6 +32,7 @@ impl Media {
         member: &Member,
         sockets: Vec<(Socket, Waker)>,
         secondary: Vec<(usize, Socket)>,
+        clients: &ClientRuntime,
     ) -> anyhow::Result<Self> {
         let Start {
             config, addresses, ..
@@ -90,17 +91,26 @@ impl Media {
         }
         engine.data.hold_max = ACK_HOLD_MAX;
         engine.data.reachability = Some(lease.reachability().clone());
+        let (statistics, reports) = mpsc::channel(crate::stats::REPORTS_MAX);
         let (shards, events) = Shards::start(
             sockets,
             &engine,
             start.config.read_interval,
             &lease,
             &start.metrics,
+            &statistics,
         )?;
         for (shard, socket) in secondary {
             shards.handles()[shard].offer(ShardCommand::Open(Box::new(socket)));
         }
         member.paths.start(&addresses.candidates, shards.handles());
+        let sampling = member.stats.clone().run(
+            shards.handles().to_vec(),
+            engine.candidates,
+            reports,
+            start.metrics.clone(),
+        );
+        clients.handle().spawn(sampling);
         let shards = Arc::new(shards);
         Ok(Self { shards, events })
     }

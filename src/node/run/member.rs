@@ -39,6 +39,7 @@ use crate::mesh::proto::forwarding_server::ForwardingServer;
 use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
+use crate::mesh::proto::stats_server::StatsServer;
 use crate::mesh::proto::viewers_server::ViewersServer;
 use crate::mesh::proto::workers_server::WorkersServer;
 use crate::mesh::{INBOUND_MAX, Inbound, LocalHealth, LocalNode, Mesh, MeshService, ServiceConfig};
@@ -46,6 +47,7 @@ use crate::regions::Remote;
 use crate::regions::service::RegionService;
 use crate::secret::{self, Secrets};
 use crate::shard::paths::PathService;
+use crate::stats::Stats;
 use crate::takeover::Takeover;
 use crate::takeover::history::History;
 
@@ -60,6 +62,7 @@ pub(super) struct Member {
     pub(super) takeover: Arc<Takeover>,
     pub(super) audience: Audience,
     pub(super) paths: PathService,
+    pub(super) stats: Stats,
     pub(super) forwarding: Forwarding,
     pub(super) local_health: LocalHealth,
     pub(super) secrets: Secrets,
@@ -191,7 +194,8 @@ impl Member {
             forwarding.clone(),
         );
         let bus = Bus::new(config, remote.clone(), metrics.clone())?;
-        routes.set(cluster_routes(remote, bus.clone(), services));
+        let stats = Stats::new(group.clone(), mesh.clone());
+        routes.set(cluster_routes(remote, bus.clone(), stats.clone(), services));
         start.set_activity("it joins the Raft group");
         tokio::select! {
             joined = member.join(&joined) => joined?,
@@ -219,6 +223,7 @@ impl Member {
             audience,
             paths,
             forwarding,
+            stats,
             local_health,
             cipher,
             bus,
@@ -265,6 +270,7 @@ fn mark_obsolete(data: &mut DataDir, group: &Group, mismatch: Mismatch) -> anyho
 fn cluster_routes(
     remote: Remote,
     bus: Bus,
+    stats: Stats,
     (service, paths, viewers, forwarding): (MeshService, PathService, ViewerService, Forwarding),
 ) -> Router {
     let groups = Groups::from(remote.group.clone());
@@ -273,6 +279,7 @@ fn cluster_routes(
     let routes = groups.routes().add_service(mesh);
     let routes = routes.add_service(regions);
     let routes = routes.add_service(PathsServer::new(paths));
+    let routes = routes.add_service(StatsServer::new(stats));
     let routes = routes.add_service(ViewersServer::new(viewers));
     let routes = routes.add_service(ForwardingServer::new(forwarding));
     let routes = routes.add_service(WorkersServer::new(bus));

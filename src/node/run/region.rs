@@ -399,6 +399,12 @@ async fn observe(
         shards
             .relay_health()
             .sample(Instant::now(), &group.state(), &links, is_running);
+        metrics
+            .relay_links_down
+            .set(shards.relay_health().problems().len() as i64);
+        metrics
+            .fsync
+            .set(crate::stats::fsync_time(&group).as_secs_f64());
         for (kind, count) in paths {
             metrics.paths.with_label_values(&[kind]).set(count);
         }

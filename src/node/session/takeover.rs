@@ -134,7 +134,7 @@ impl Sessions {
         participant: Arc<Participant>,
     ) -> Option<Inbox> {
         let (inbox, receiver) = Inbox::new();
-        let single = participant.client.single_peer_connection;
+        let client = participant.client.clone();
         let former = participant.home;
         let former_epoch = participant.epoch;
         let shard = if former == self.config.node && !participant.presence.awaits_client {
@@ -158,7 +158,7 @@ impl Sessions {
             return None;
         }
         info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
-        let mut task = Task::new(self, session, single, inbox.clone(), link);
+        let mut task = Task::new(self, session, &client, inbox.clone(), link);
         task.shard = self.shards.assign(task.session.room(), shard);
 
         task.former = (former, former_epoch);
@@ -203,12 +203,12 @@ impl Sessions {
                 .ok()?;
             Some((room, rooms.roster(&name).1))
         })?;
-        let single = participant.client.single_peer_connection;
+        let client = participant.client.clone();
         let now = Instant::now();
         let departures = self.hub.departures(&name);
         let adopting = self.adopting(connect.clone(), participant);
         let session = Session::resume_viewer(now, adopting, room, viewers, departures);
-        let mut task = Task::new(self, session, single, inbox.clone(), Link::upgrading(now));
+        let mut task = Task::new(self, session, &client, inbox.clone(), Link::upgrading(now));
         task.shard = shard;
         task.spawn(receiver);
         Some(inbox)

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use flotilla_control::stats::Subject;
+use flotilla_control::stats::diagnosis::Summary;
 use flotilla_media::backlog::Share;
 use flotilla_media::command::{Command as EngineCommand, PeerId};
 use flotilla_model::State;
@@ -19,7 +21,7 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, RequestId};
-use flotilla_model::participant::LeaveReason;
+use flotilla_model::participant::{Client, LeaveReason};
 use flotilla_raft::{Change, ReadError};
 use flotilla_signal::media as signal_media;
 use flotilla_signal::proto::signal_request::Message as RequestMessage;
@@ -43,12 +45,15 @@ use crate::proposal::new_request;
 use crate::receipt::{Pending, Receipt};
 use crate::shard::{Assignment, ShardCommand, ShardHandle};
 use crate::takeover::checkpoint::CheckpointSender;
+use crate::telemetry::sessions::SessionMeter;
 
 mod proposals;
 
 /// How long a client that was told to resume may take to close its connection.
 const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long the log line of a departure waits for the session's statistics.
+const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of responses buffered before the WebSocket opens.
 const EARLY_RESPONSES_MAX: usize = 256;
 
@@ -106,6 +111,7 @@ pub(super) struct Task {
     pub(super) attached: bool,
     /// The session's discard counters at the last metrics update.
     discards: Discards,
+    meter: SessionMeter,
     ended: Option<LeaveReason>,
 }
 
@@ -113,7 +119,7 @@ impl Task {
     pub(super) fn new(
         node: &Arc<Sessions>,
         session: Session,
-        single: bool,
+        client: &Client,
         inbox: Inbox,
         link: Link,
     ) -> Self {
@@ -123,7 +129,8 @@ impl Task {
             shard: node.shards.assign(session.room(), None),
             viewer_shard: None,
             session,
-            single,
+            single: client.single_peer_connection,
+            meter: SessionMeter::new(node.metrics.clone(), client),
             inbox,
             link,
             budget: WriteBudget::new(node.writes.session, Instant::now()),
@@ -167,7 +174,14 @@ impl Task {
             self.start_proxy(&mut receiver).await;
         }
         node.hub.unregister(&room, &sid, &self.inbox);
-        self.shard.handle.send(ShardCommand::Detach(self.key)).await;
+        let reason = self.ended.unwrap_or(LeaveReason::StateMismatch);
+        self.meter.handle_end(reason);
+        let (reply, summary) = oneshot::channel();
+        self.shard
+            .handle
+            .send(ShardCommand::Detach(self.key, Some((reason, reply))))
+            .await;
+        self.shard.release();
         // Unblock any takeover claim that waits for this session to end.
         drop(receiver);
         if let Some(on_release) = self.on_release.take() {
@@ -175,12 +189,7 @@ impl Task {
         }
         let left_in_log = match outcome {
             Ok(Some(reason)) => {
-                // A session that moves to another node ends without a reason.
-                if reason == LeaveReason::Unknown {
-                    info!("session ended on this node");
-                } else {
-                    info!(?reason, "participant left");
-                }
+                log_departure(reason, started.elapsed(), summary).await;
                 false
             }
             Ok(None) => {
@@ -198,9 +207,7 @@ impl Task {
                 true
             }
         };
-        node.metrics
-            .session_duration
-            .observe(started.elapsed().as_secs_f64() * 1000.0);
+
         if left_in_log {
             let reason = LeaveReason::StateMismatch;
             let leave = Command::Leave {
@@ -318,6 +325,16 @@ impl Task {
             Message::Media(event) => {
                 trace!(event = variant(&event), "from media");
                 self.record_first_packet(&event);
+                let room = || {
+                    self.node
+                        .group
+                        .state()
+                        .rooms
+                        .get(self.session.room())
+                        .cloned()
+                };
+                self.meter
+                    .handle_event(&event, self.session.identity(), room);
                 self.session.handle(now, Input::Media(event));
             }
             Message::Sent {
@@ -353,6 +370,7 @@ impl Task {
                 };
                 if is_current {
                     trace!(message = variant(&request.message), "from the client");
+                    self.node.metrics.sessions.requests.inc();
                     self.session.handle(now, Input::Request(request));
                 }
             }
@@ -511,6 +529,7 @@ impl Task {
                 }
                 Output::Media(command) => self.send_media_command(command).await,
                 Output::Data(data) => {
+                    self.node.metrics.sessions.count_data(&data);
                     let mut pending = Pending::default();
                     if self.session.kind().replays_data() {
                         pending.receipt = self.receipt.clone();
@@ -521,6 +540,7 @@ impl Task {
                 Output::Http { id, result } => {
                     if matches!(result, Ok(whip::Response::Created { .. })) {
                         info!(kind = ?self.session.kind(), "participant joined");
+                        self.meter.handle_joined();
                     }
                     self.link.respond(id, result);
                 }
@@ -547,10 +567,12 @@ impl Task {
     }
 
     fn reply(&mut self, response: Bytes) {
+        self.node.metrics.sessions.responses.inc();
         // The first signalling response means that the join has committed.
         match self.link.admit(Ok(())) {
             Some(true) => {
                 info!(kind = ?self.session.kind(), "participant joined");
+                self.meter.handle_joined();
                 self.link = Link::upgrading(Instant::now());
             }
             Some(false) => self.inbox.deliver(Message::SignalClosed { connection: 0 }),
@@ -563,6 +585,7 @@ impl Task {
                     let connection = connection.id();
                     debug!("the client does not read; cutting it off");
                     self.node.metrics.slow_sockets.inc();
+                    self.node.metrics.sessions.responses_failed.inc();
                     self.inbox.deliver(Message::SignalClosed { connection });
                 }
             }
@@ -582,14 +605,19 @@ impl Task {
     /// Registers the session's inbox with its shard, unless already registered.
     pub(super) async fn attach(&mut self) {
         if !std::mem::replace(&mut self.attached, true) {
-            let attach =
-                ShardCommand::Attach(self.key, self.session.sid().clone(), self.inbox.clone());
+            let subject = Subject {
+                room: self.session.room().clone(),
+                identity: self.session.identity().clone(),
+                sid: self.session.sid().clone(),
+            };
+            let attach = ShardCommand::Attach(self.key, Box::new(subject), self.inbox.clone());
             self.shard.handle.send(attach).await;
         }
     }
 
     async fn send_media_command(&mut self, command: signal_media::Command) {
         self.attach().await;
+        self.meter.handle_command(&command);
         let creates_peers = matches!(command, signal_media::Command::CreatePeers { .. });
         if creates_peers {
             self.node.takeover.stop_enforcing(self.key).await;
@@ -622,6 +650,34 @@ impl Task {
             let _ = connection.send(&resume_refusal());
             connection.close();
         }
+    }
+}
+
+async fn log_departure(
+    reason: LeaveReason,
+    duration: Duration,
+    summary: oneshot::Receiver<Summary>,
+) {
+    let summary = tokio::time::timeout(SUMMARY_TIMEOUT, summary)
+        .await
+        .ok()
+        .and_then(Result::ok);
+    let summary = summary.as_ref();
+    let seconds = duration.as_secs();
+    let quality = summary.map(|one| one.quality.as_str());
+    let uplink = summary.and_then(|one| Some(one.uplink?.to_string()));
+    let downlink = summary.and_then(|one| Some(one.downlink?.to_string()));
+    // A session that moves to another node ends without a reason.
+    if reason == LeaveReason::Unknown {
+        info!(
+            seconds,
+            quality, uplink, downlink, "session ended on this node"
+        );
+    } else {
+        info!(
+            ?reason,
+            seconds, quality, uplink, downlink, "participant left"
+        );
     }
 }
 

@@ -1,10 +1,8 @@
-//! RPCs that query other nodes. TURN asks for their media addresses, and the admin API asks for
-//! their clients' ICE candidate pairs.
+//! Asks other nodes for their media addresses, to which TURN clients may send.
 //!
-//! Neither is in the replicated state. The addresses are valid only until a restart, and a
-//! candidate pair can change with every ICE check.
+//! The addresses are not in the replicated state, because they are valid only until a restart.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,14 +11,13 @@ use flotilla_config::TurnConfig;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Group, Lane};
-use futures_util::future::join_all;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
+use crate::mesh::Mesh;
 use crate::mesh::proto::paths_client::PathsClient;
 use crate::mesh::proto::paths_server::Paths;
-use crate::mesh::proto::{AddressesReply, AddressesRequest, InUseReply, InUseRequest, PathInUse};
-use crate::mesh::{Mesh, Replies};
+use crate::mesh::proto::{AddressesReply, AddressesRequest};
 use crate::shard::ShardHandle;
 
 /// RPC timeout. Also the interval for polling the cluster's list of nodes.
@@ -37,9 +34,9 @@ pub type MediaAddresses = BTreeMap<(IpAddr, u16), ShardAddress>;
 pub struct PathService {
     node: NodeId,
     mesh: Mesh,
-    /// This node's media addresses and shard handles. Unset until the shards start, which is after
+    /// This node's media addresses. Unset until the shards start, which is after
     /// the cluster port opens.
-    media: Arc<OnceLock<(AddressesReply, Vec<ShardHandle>)>>,
+    media: Arc<OnceLock<AddressesReply>>,
 }
 
 impl PathService {
@@ -60,39 +57,13 @@ impl PathService {
             .iter()
             .map(|shard| shard.address.port().into())
             .collect();
-        self.media
-            .get_or_init(|| (AddressesReply { ips, ports }, shards.to_vec()));
+        self.media.get_or_init(|| AddressesReply { ips, ports });
     }
 
-    fn media(&self) -> Result<&(AddressesReply, Vec<ShardHandle>), Status> {
+    fn media(&self) -> Result<&AddressesReply, Status> {
         self.media
             .get()
             .ok_or_else(|| Status::unavailable("this node is starting"))
-    }
-
-    /// Queries each home for the ICE candidate pairs of the participants with these sids.
-    pub async fn paths_of(&self, mut sids: BTreeMap<NodeId, Vec<String>>) -> Replies<InUseReply> {
-        let own = sids.remove(&self.node);
-        let ask = |home, channel| {
-            let sids = sids[&home].clone();
-            async {
-                PathsClient::new(channel)
-                    .in_use(InUseRequest { sids })
-                    .await
-            }
-        };
-        let homes = sids.keys().copied().collect();
-        let mut replies = self
-            .mesh
-            .call_each(homes, Lane::Mesh, RPC_TIMEOUT, ask)
-            .await;
-        if let Some(sids) = own {
-            match self.in_use(Request::new(InUseRequest { sids })).await {
-                Ok(reply) => replies.answered.push((self.node, reply.into_inner())),
-                Err(_) => replies.unreachable.push(self.node),
-            }
-        }
-        replies
     }
 
     /// Keeps `addresses` in sync with all nodes' media addresses, until the task is dropped.
@@ -102,7 +73,7 @@ impl PathService {
         config: TurnConfig,
         addresses: watch::Sender<MediaAddresses>,
     ) -> anyhow::Result<()> {
-        let (own, shards) = self.media()?;
+        let own = self.media()?;
         let mut known: BTreeMap<NodeId, (BootId, AddressesReply)> = BTreeMap::new();
         let mut ticker = aligned_interval(RPC_TIMEOUT);
         loop {
@@ -118,7 +89,7 @@ impl PathService {
             {
                 let ips = reply.ips.iter().filter_map(|ip| ip.parse().ok());
                 for ip in ips.filter(|ip| config.permits(*ip)) {
-                    let ports = reply.ports.iter().zip(0..shards.len());
+                    let ports = reply.ports.iter().zip(0..own.ports.len());
                     all.extend(ports.map(|(port, shard)| ((ip, *port as u16), (id, shard))));
                 }
             }
@@ -159,24 +130,7 @@ impl Paths for PathService {
         &self,
         _: Request<AddressesRequest>,
     ) -> Result<Response<AddressesReply>, Status> {
-        let (addresses, _) = self.media()?;
+        let addresses = self.media()?;
         Ok(Response::new(addresses.clone()))
-    }
-
-    async fn in_use(&self, request: Request<InUseRequest>) -> Result<Response<InUseReply>, Status> {
-        let sids: HashSet<_> = request.into_inner().sids.into_iter().collect();
-        let (_, shards) = self.media()?;
-        let views = join_all(shards.iter().map(ShardHandle::inspect)).await;
-        let paths = views.into_iter().flatten().flat_map(|view| view.paths);
-        let paths = paths
-            .filter(|(sid, _)| sids.contains(&sid.0))
-            .map(|(sid, path)| PathInUse {
-                sid: sid.0,
-                kind: path.kind.name().to_owned(),
-                address: path.remote().to_string(),
-            });
-        Ok(Response::new(InUseReply {
-            paths: paths.collect(),
-        }))
     }
 }

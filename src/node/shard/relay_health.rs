@@ -121,6 +121,7 @@ mod tests {
                 node: NodeId(2 + at as u64),
                 address: ([10, 0, 0, 1], 7882).into(),
                 is_up: is_up[at],
+                has_timed_out: false,
                 rtt: None,
                 packets_sent: 0,
                 packets_received: 0,

@@ -20,6 +20,7 @@ fn start() -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
         std::time::Duration::ZERO,
         &lease,
         &metrics,
+        &mpsc::channel(1).0,
     )
     .expect("threads start");
     (shards, events, metrics)
@@ -33,7 +34,15 @@ async fn engine_panic_notifies_sessions_and_restarts_the_engine() {
     for key in [1, 2] {
         let (inbox, receiver) = Inbox::new();
         shard
-            .send(ShardCommand::Attach(SessionKey(key), "PA_1".into(), inbox))
+            .send(ShardCommand::Attach(
+                SessionKey(key),
+                Box::new(Subject {
+                    room: "call".into(),
+                    identity: "a".into(),
+                    sid: "PA_1".into(),
+                }),
+                inbox,
+            ))
             .await;
         receivers.push(receiver);
     }

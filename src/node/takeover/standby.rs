@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use flotilla_control::stats::Subject;
 use flotilla_control::takeover::{CheckpointInfo, Mode, Trigger, choose_mode};
 use flotilla_media::command::Command;
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot, PathSnapshot};
@@ -239,13 +240,14 @@ impl Takeover {
     ) -> Option<InboxReceiver> {
         let snapshots = self.open_checkpoint(&session.sid, &stored)?;
         let (inbox, receiver) = Inbox::new();
+        let subject = Subject {
+            room: session.room.clone(),
+            identity: session.identity.clone(),
+            sid: session.sid.clone(),
+        };
         session
             .shard
-            .send(ShardCommand::Attach(
-                session.key,
-                session.sid.clone(),
-                inbox,
-            ))
+            .send(ShardCommand::Attach(session.key, Box::new(subject), inbox))
             .await;
         let media = session.restore(participant, None, snapshots).await;
         self.start_enforcing(session.clone(), media);
@@ -362,7 +364,10 @@ impl Takeover {
             let snapshots = proxy::start(session, new_home).await;
             self.offer_proxy(session, new_home, &snapshots);
         }
-        session.shard.send(ShardCommand::Detach(session.key)).await;
+        session
+            .shard
+            .send(ShardCommand::Detach(session.key, None))
+            .await;
         // The shard runs commands in order, so the reply to any query proves that `Detach` has completed.
         let (reply, done) = oneshot::channel();
         session

@@ -21,6 +21,9 @@ const JOB_STATS: [&str; 5] = [
 pub struct ServiceMetrics {
     /// Webhook delivery attempts, by outcome.
     pub webhook_posts: Counters,
+    /// The same with LiveKit's labels.
+    pub webhook_dispatches: Counters,
+    webhook_queue: prometheus::Histogram,
     /// Discarded messages from agent workers, by reason.
     pub worker_discards: Counters,
     /// Messages and connections of the workers' bus that this node has dropped, by reason.
@@ -42,6 +45,16 @@ impl ServiceMetrics {
                 "flotilla_webhook_posts_total",
                 "Attempts to deliver an event",
                 &["outcome"],
+            )?,
+            webhook_dispatches: make.counters(
+                "livekit_webhook_dispatch_total",
+                "Attempts to deliver an event",
+                &["status", "reason"],
+            )?,
+            webhook_queue: make.histogram(
+                "livekit_webhook_queue_length",
+                "Events in the longest queue of this region, every two seconds",
+                &[1.0, 2.0, 3.0, 4.0, 5.0, 10.0, 20.0, 40.0, 80.0],
             )?,
             worker_discards: make.counters(
                 "flotilla_worker_discards_total",
@@ -92,6 +105,8 @@ impl ServiceMetrics {
             self.agents.with_label_values(&[what]).add(difference);
         }
         let queues = || state.outbox.queues.values().map(|queue| &queue.events);
+        self.webhook_queue
+            .observe(queues().map(|events| events.len()).max().unwrap_or(0) as f64);
         let oldest = queues()
             .filter_map(|events| Some(events.values().next()?.at))
             .min();

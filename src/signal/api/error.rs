@@ -52,6 +52,31 @@ pub enum Code {
 }
 
 impl Code {
+    /// Returns the name that Twirp specifies for this code.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::BadRoute => "bad_route",
+            Self::Malformed => "malformed",
+            Self::InvalidArgument => "invalid_argument",
+            Self::Unauthenticated => "unauthenticated",
+            Self::NotFound => "not_found",
+            Self::AlreadyExists => "already_exists",
+            Self::ResourceExhausted => "resource_exhausted",
+            Self::FailedPrecondition => "failed_precondition",
+            Self::Aborted => "aborted",
+            Self::DeadlineExceeded => "deadline_exceeded",
+            Self::Canceled => "canceled",
+            Self::Unimplemented => "unimplemented",
+            Self::Unavailable => "unavailable",
+            Self::Internal => "internal",
+            Self::PermissionDenied => "permission_denied",
+            Self::OutOfRange => "out_of_range",
+            Self::DataLoss => "data_loss",
+            Self::Unknown => "unknown",
+        }
+    }
+
     /// Returns the HTTP status that Twirp specifies for this code.
     #[must_use]
     pub fn status(self) -> u16 {

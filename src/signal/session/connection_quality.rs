@@ -121,7 +121,7 @@ fn send<'a>(
             QualityLevel::Good => proto::ConnectionQuality::Good,
             QualityLevel::Excellent => proto::ConnectionQuality::Excellent,
         } as i32,
-        score: opinion_score(*quality),
+        score: quality.opinion_score(),
     });
     let updates: Vec<_> = updates.collect();
     if !updates.is_empty() {
@@ -129,10 +129,4 @@ fn send<'a>(
             updates,
         }));
     }
-}
-
-/// Converts points to a mean opinion score from 1 to 4.5 (ITU-T G.107, annex B).
-fn opinion_score(quality: ConnectionQuality) -> f32 {
-    let points = f32::from(quality.points());
-    1.0 + 0.035 * points + 0.000_007 * points * (points - 60.0) * (100.0 - points)
 }

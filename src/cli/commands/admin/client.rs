@@ -277,6 +277,16 @@ impl Client {
         .await
     }
 
+    pub(super) async fn participant_stats(
+        &mut self,
+        room: String,
+        identity: String,
+    ) -> anyhow::Result<proto::GetParticipantStatsResponse> {
+        let request = self.unary(proto::GetParticipantStatsRequest { room, identity });
+        let response = self.service.get_participant_stats(request).await;
+        self.unpack(response)
+    }
+
     pub(super) async fn tracks(&mut self, room: &str) -> anyhow::Result<List<proto::Track>> {
         collect(async |page| {
             let request = self.unary(proto::ListTracksRequest {

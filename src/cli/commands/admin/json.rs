@@ -261,7 +261,7 @@ fn render_all(name: &str, messages: &[impl prost::Message]) -> Value {
 }
 
 /// Renders a message whose type has the given `name` in `admin.proto`.
-fn render(name: &str, message: &impl prost::Message) -> Value {
+pub(super) fn render(name: &str, message: &impl prost::Message) -> Value {
     static POOL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("valid descriptors"));
     let descriptor = POOL.get_message_by_name(&format!("flotilla.admin.v1.{name}"));

@@ -13,14 +13,14 @@ use super::json::{kind, name, region_status, role};
 /// Maximum number of characters in a cell.
 const CELL_MAX: usize = 48;
 
-fn table(header: &[&str]) -> Table {
+pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_HORIZONTAL_ONLY);
     table.set_header(header.iter().copied());
     table
 }
 
-fn row(table: &mut Table, cells: Vec<String>) {
+pub(super) fn row(table: &mut Table, cells: Vec<String>) {
     table.add_row(cells.into_iter().map(|cell| sanitize(&cell)));
 }
 
@@ -54,7 +54,7 @@ fn yes(value: bool) -> String {
 }
 
 /// Formats the time elapsed since `at_ms`, in seconds, minutes, hours or days.
-fn ago(at_ms: u64) -> String {
+pub(super) fn ago(at_ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |now| now.as_millis() as u64);
     let seconds = now.saturating_sub(at_ms) / 1000;

@@ -1,7 +1,7 @@
 //! Handles RTCP from peers: sender reports from publishers, and receiver reports, NACK, PLI, FIR,
 //! transport-cc and REMB from subscribers.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_model::track::Kind;
 use flotilla_model::unit::Bitrate;
@@ -15,7 +15,7 @@ use crate::forward::router::Router;
 use crate::forward::subscription::Subscription;
 use crate::forward::track::Track;
 use crate::index::IdMap;
-use crate::receive::report::SenderClock;
+use crate::receive::report::{SenderClock, to_ntp};
 use crate::receive::stream::Stream;
 use crate::rtp::rtcp::{self, Blocks, NackPairs, Packet, ReportBlock, SenderInfo};
 use crate::send::redundancy::DISTANCE;
@@ -51,6 +51,7 @@ impl Router {
                         }
                     }
                 }
+                Packet::Dlrr { to, delay } => self.handle_dlrr(arrived, peer, to, delay),
                 Packet::SenderReport { ssrc, info, blocks } => {
                     self.handle_sender_report(now, peer, ssrc, &info);
                     self.handle_report_blocks(arrived, peer, blocks);
@@ -60,10 +61,10 @@ impl Router {
                     self.handle_report_blocks(arrived, peer, blocks)
                 }
                 Packet::Nack { media, pairs } => self.retransmit(now, peer, media, pairs, wire),
-                Packet::Pli { media } => self.handle_key_frame_request(now, peer, media),
+                Packet::Pli { media } => self.handle_key_frame_request(now, peer, media, false),
                 Packet::Fir(entries) => {
                     for media in entries {
-                        self.handle_key_frame_request(now, peer, media);
+                        self.handle_key_frame_request(now, peer, media, true);
                     }
                 }
                 Packet::Remb { bitrate_bps, .. } => {
@@ -121,6 +122,19 @@ impl Router {
         }
     }
 
+    fn handle_dlrr(&mut self, arrived: Instant, peer: PeerId, to: rtcp::ReferenceTime, delay: u32) {
+        let now = (to_ntp(arrived.saturating_duration_since(self.started_at)) >> 16) as u32;
+        // The client's rounding can make a short round trip negative.
+        let units = now.wrapping_sub(to.time).saturating_sub(delay);
+        if let Some(peer) = self
+            .peers
+            .get_mut(&peer)
+            .filter(|peer| peer.ssrc == to.ssrc)
+        {
+            peer.reported_rtt = Some(Duration::from_secs(units.into()) / 65_536);
+        }
+    }
+
     /// Returns the track that is sent to a peer under an SSRC.
     fn sent_track(&mut self, peer: PeerId, ssrc: u32) -> Option<&mut Track> {
         let hash = self.peers.get(&peer)?.sent.get(&ssrc)?;
@@ -141,9 +155,9 @@ impl Router {
             if subscription.ssrc() == Some(block.ssrc) {
                 subscription.cold.reports.received(arrived, &block);
                 subscription.drop_mid();
-                if has_copies
+                if let Some(losses) = subscription.record_report(block)
+                    && has_copies
                     && is_audio
-                    && let Some(losses) = subscription.record_report(block)
                     && let Some(state) = self.peers.get_mut(&peer)
                 {
                     state.redundancy.handle_report(arrived, losses);
@@ -152,7 +166,7 @@ impl Router {
         }
     }
 
-    fn handle_key_frame_request(&mut self, now: Instant, peer: PeerId, media: u32) {
+    fn handle_key_frame_request(&mut self, now: Instant, peer: PeerId, media: u32, is_fir: bool) {
         let Some(track) = self.sent_track(peer, media) else {
             return;
         };
@@ -160,7 +174,8 @@ impl Router {
             return;
         };
         let subscription = &mut track.subscriptions[index];
-        subscription.cold.plis += 1;
+        subscription.cold.counts.plis += 1;
+        subscription.cold.counts.firs += u64::from(is_fir);
         let layer = usize::from(subscription.layer());
         if let Some(layer) = track.layers.get_mut(layer)
             && !track.is_muted
@@ -204,7 +219,7 @@ impl Router {
         let mut run: Option<(u64, u8)> = None;
         let mut sequences = pairs.sequences().peekable();
         while let Some(sequence) = sequences.next() {
-            subscription.cold.nacks += 1;
+            subscription.cold.counts.nacks += 1;
             let stream = |layer: usize| Some(&layers.get(layer)?.stream);
             let (Some(sent), Some(state)) = (
                 subscription.find_sent(sequence, started_at, stream),
@@ -212,8 +227,9 @@ impl Router {
             ) else {
                 continue;
             };
+            let is_new_loss = subscription.record_nack(&sent);
             if kind == Kind::Audio {
-                if self.config.has_audio_copies && subscription.record_nack(&sent) {
+                if self.config.has_audio_copies && is_new_loss {
                     if let Some((_, packets)) = run.take_if(|(last, _)| *last + 1 != sent.number) {
                         state.redundancy.handle_run(now, packets);
                     }

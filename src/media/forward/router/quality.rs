@@ -50,6 +50,8 @@ impl Router {
                     video_loss = video_loss.max(reports.fraction_lost());
                 }
             }
+            peer.reported_rtt = rtt.or(peer.reported_rtt);
+            peer.has_reports = rtt.is_some();
             if let Some(estimator) = &mut peer.estimator {
                 estimator.handle_loss(now, video_loss);
             }
@@ -116,7 +118,7 @@ impl Router {
 }
 
 /// Counts the wanted simulcast layers above the best live one, if the publisher has ever sent them.
-fn stopped_layers(track: &Track) -> u8 {
+pub(super) fn stopped_layers(track: &Track) -> u8 {
     let reported = track.reported_quality(CodecRole::Primary);
     let wanted = track.layers.iter().take(reported as usize + 1);
     let above = wanted.rev().take_while(|layer| !layer.is_live);

@@ -378,6 +378,9 @@ impl Router {
         if epoch.0 < track.reference.epoch {
             return;
         }
+        if track.source != TrackSource::Relay(node) {
+            self.samples.add_source(track, &self.peers, true);
+        }
         track.set_source(now, TrackSource::Relay(node), info.kind, REORDER_RELAY);
         if epoch.0 > track.reference.epoch {
             track.restart_relay(epoch.0);

@@ -12,6 +12,7 @@ mod loss;
 mod mute;
 mod publish;
 mod relay;
+mod samples;
 mod simulcast;
 mod svc;
 mod viewer;

@@ -19,6 +19,7 @@ use crate::forward::track::FanOutContext;
 use crate::forward::track::cache::PACING_INTERVAL;
 use crate::forward::track::{Layer, RELAY_TIMEOUT, Track};
 use crate::receive::nack::MISSING_MAX;
+use crate::receive::report::to_ntp;
 use crate::relay::message::{
     Clock, Details, KEY_FRAME_URGENT, LAYER_REQUESTS_MAX, LAYERS_PAUSED, LAYERS_UNSUBSCRIBED,
     LayerRequest, Status, write_layer_requests, write_nack, write_status,
@@ -49,6 +50,8 @@ const LAYER_REQUEST_RETRY_MIN: Duration = Duration::from_micros(12_500);
 const LAYER_REQUEST_DOUBLINGS: u32 = 3;
 /// Interval between track status messages to a downstream node.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the RRTRs that measure the RTT to a peer that only publishes.
+const REFERENCE_TIME_INTERVAL: Duration = Duration::from_secs(4);
 /// Upper bound of the REMB estimate for publishers without TWCC.
 const REMB_MAX_BPS: u64 = 10_000_000;
 const REMB_MIN_BPS: u64 = 1_000_000;
@@ -444,6 +447,8 @@ impl Router {
             if wants_remb {
                 peer.remb_bps = estimate(peer.remb_bps, received, fraction_lost);
             }
+            let asks_rtt = !peer.has_reports
+                && take_due(&mut peer.reference_time_at, now, REFERENCE_TIME_INTERVAL);
             let remb = peer.remb_bps;
             let sender = peer.ssrc;
             wire.send_rtcp(*id, |buffer| {
@@ -451,6 +456,12 @@ impl Router {
                 writer.receiver_report(sender, &blocks[..count]);
                 if wants_remb {
                     writer.remb(sender, remb, &ssrcs[..count]);
+                }
+                if asks_rtt {
+                    writer.reference_time(
+                        sender,
+                        to_ntp(now.saturating_duration_since(self.started_at)),
+                    );
                 }
                 writer.len()
             });

@@ -41,15 +41,19 @@ pub struct SentPacket<'a> {
     bitrate: Bitrate,
 }
 
-/// The repair state of one audio stream. Sequence numbers are outbound and extended.
+/// The losses and repairs of one stream. Sequence numbers are outbound and extended.
 #[derive(Default)]
-pub(super) struct AudioRepair {
+pub(super) struct LossState {
     /// The part of [`Subscription::bytes`] that repairs have used, or that has expired.
     spent: u64,
     copied_up_to: u64,
     nacked_up_to: u64,
     /// Number of packets with a first NACK since `report`.
     nacked: u32,
+    /// Number of packets sent out of order since `report`.
+    pub(super) late: i64,
+    /// Unsent packets that `report` did not miss yet, as a negative number.
+    carry: i64,
     report: Option<Report>,
 }
 
@@ -113,13 +117,15 @@ impl Subscription {
             return None;
         }
         let cold = &mut *self.cold;
+        cold.counts.retransmitted += 1;
+        cold.counts.retransmitted_bytes += len as u64;
         if let Some(repair) = &cold.repair {
             let number = cold.repair_sequence;
             cold.repair_sequence = number.wrapping_add(1);
             let stamp = abs_send_time(started_at, now);
             wire.send_rtp(self.peer, |buffer| {
                 let len = write_repair(buffer, repair, &sent.segment, &sent.packet, number, stamp);
-                cold.audio.spent += len as u64;
+                cold.losses.spent += len as u64;
                 len
             });
         } else {
@@ -139,7 +145,7 @@ impl Subscription {
         loop {
             let number = self
                 .cold
-                .audio
+                .losses
                 .copied_up_to
                 .max(self.last_sent - UNCOPIED_MAX)
                 + 1;
@@ -161,14 +167,14 @@ impl Subscription {
                 .filter(carries_previous)
                 .or_else(|| find(number))
             else {
-                self.cold.audio.copied_up_to = number;
+                self.cold.losses.copied_up_to = number;
                 continue;
             };
             let due = sent.packet.stored.forwarded_at() + DISTANCE;
             if now < due {
                 return Some(due);
             }
-            self.cold.audio.copied_up_to = sent.number;
+            self.cold.losses.copied_up_to = sent.number;
             if now < due + OVERDUE_MAX
                 && !self.cold.retransmissions.has_sent(sent.number)
                 && self.has_credit()
@@ -179,13 +185,13 @@ impl Subscription {
         }
     }
 
-    /// Records the NACK of an audio packet. Returns whether it shows a new loss on the subscriber's link.
+    /// Records the NACK of a packet. Returns whether it shows a new loss on the subscriber's link.
     pub fn record_nack(&mut self, sent: &SentPacket<'_>) -> bool {
-        let audio = &mut self.cold.audio;
-        let is_new = sent.number > audio.nacked_up_to && !sent.packet.stored.is_late;
+        let losses = &mut self.cold.losses;
+        let is_new = sent.number > losses.nacked_up_to && !sent.packet.stored.is_late;
         if is_new {
-            audio.nacked_up_to = sent.number;
-            audio.nacked = audio.nacked.saturating_add(1);
+            losses.nacked_up_to = sent.number;
+            losses.nacked = losses.nacked.saturating_add(1);
         }
         is_new
     }
@@ -193,8 +199,9 @@ impl Subscription {
     /// Returns the losses on the subscriber's link since the report before `block`. Returns `None` for the
     /// first report, and for one that spans the sequence numbers that a takeover skips.
     pub fn record_report(&mut self, block: ReportBlock) -> Option<Losses> {
-        let nacked = std::mem::take(&mut self.cold.audio.nacked);
-        let before = self.cold.audio.report.replace(Report {
+        let nacked = std::mem::take(&mut self.cold.losses.nacked);
+        let late = std::mem::take(&mut self.cold.losses.late);
+        let before = self.cold.losses.report.replace(Report {
             block,
             last_sent: self.last_sent,
             packets: self.packets,
@@ -213,6 +220,12 @@ impl Subscription {
         let unsent = u32::try_from(numbers.saturating_sub(self.packets - before.packets)).ok()?;
         let sent = u32::from(expected).saturating_sub(unsent);
         let missing = u32::try_from(block.packets_lost - before.block.packets_lost).unwrap_or(0);
+        // A report misses a late packet that is still on its way, and no longer a retransmitted one.
+        let excess = i64::from(missing) - i64::from(unsent);
+        let reported =
+            excess - late + std::mem::replace(&mut self.cold.losses.carry, excess.min(0));
+        self.cold.counts.expected += u64::from(sent);
+        self.cold.counts.lost += reported.max(nacked.into()).min(sent.into()) as u64;
         Some(Losses {
             sent,
             lost: missing.saturating_sub(unsent).min(sent),
@@ -230,8 +243,8 @@ impl Subscription {
 
     fn has_credit(&mut self) -> bool {
         let cold = &mut *self.cold;
-        cold.audio.spent = cold.audio.spent.max(self.bytes.saturating_sub(CREDIT_MAX));
-        cold.audio.spent < self.bytes
+        cold.losses.spent = cold.losses.spent.max(self.bytes.saturating_sub(CREDIT_MAX));
+        cold.losses.spent < self.bytes
             || cold
                 .section
                 .as_ref()
@@ -249,6 +262,6 @@ impl Subscription {
             );
             len
         });
-        self.cold.audio.spent += len as u64;
+        self.cold.losses.spent += len as u64;
     }
 }

@@ -4,7 +4,6 @@
 use flotilla_model::id::NodeId;
 
 use super::{Outbound, Track};
-use crate::command::PeerId;
 use crate::forward::subscription::Subscription;
 use crate::stats::Traffic;
 
@@ -33,12 +32,10 @@ impl Track {
         traffic
     }
 
-    /// Removes a peer's subscription and keeps its traffic counts.
-    pub fn remove_subscription(&mut self, peer: PeerId) {
-        if let Ok(index) = self.find_subscription(peer) {
-            self.removed_traffic
-                .add_subscription(&self.subscriptions.remove(index));
-        }
+    /// Removes the subscription at `index` and keeps its traffic counts.
+    pub fn remove_subscription(&mut self, index: usize) {
+        self.removed_traffic
+            .add_subscription(&self.subscriptions.remove(index));
     }
 
     /// Removes the relay to a node and keeps its traffic counts.

@@ -338,7 +338,7 @@ fn routes_after(state: &State, room: &Room) -> proto::Routes {
     message
 }
 
-fn kind(kind: Kind) -> proto::TrackKind {
+pub(super) fn kind(kind: Kind) -> proto::TrackKind {
     match kind {
         Kind::Audio => proto::TrackKind::Audio,
         Kind::Video => proto::TrackKind::Video,

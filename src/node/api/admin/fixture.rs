@@ -19,7 +19,6 @@ use tokio::task::JoinHandle;
 
 use super::{AdminAccess, AdminContext, AdminError, serve};
 use crate::mesh::{LocalNode, Mesh};
-use crate::shard::paths::PathService;
 use crate::takeover::history::History;
 use crate::telemetry::Metrics;
 
@@ -87,7 +86,7 @@ impl Port {
             backup_source: Default::default(),
             secrets: "secret".into(),
             relay_health: Default::default(),
-            paths: PathService::new(NodeId(1), mesh.clone()),
+            stats: crate::stats::Stats::new(group.clone(), mesh.clone()),
             mesh,
             node: NodeId(1),
             group: group.clone(),

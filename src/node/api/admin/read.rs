@@ -141,7 +141,7 @@ impl AdminService {
                 .push(one.sid.clone());
         }
         sids.remove(&flotilla_model::participant::FORWARDED_HOME);
-        let replies = self.context.paths.paths_of(sids).await;
+        let replies = self.context.stats.paths_of(sids).await;
         let paths = replies
             .answered
             .into_iter()

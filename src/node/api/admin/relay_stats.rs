@@ -79,7 +79,7 @@ fn receiver(track: &TrackStats) -> proto::RelayCounters {
     }
 }
 
-fn quality(quality: Quality) -> proto::Quality {
+pub(super) fn quality(quality: Quality) -> proto::Quality {
     match quality {
         Quality::Low => proto::Quality::Low,
         Quality::Medium => proto::Quality::Medium,

@@ -141,6 +141,22 @@ impl Admin for AdminService {
             .map(Response::new)
     }
 
+    async fn get_participant_stats(
+        &self,
+        request: Request<proto::GetParticipantStatsRequest>,
+    ) -> Result<Response<proto::GetParticipantStatsResponse>, Status> {
+        self.participant_stats(request.get_ref())
+            .await
+            .map(Response::new)
+    }
+
+    async fn check_nodes(
+        &self,
+        _request: Request<proto::CheckNodesRequest>,
+    ) -> Result<Response<proto::CheckNodesResponse>, Status> {
+        Ok(Response::new(self.node_checks().await))
+    }
+
     async fn list_tracks(
         &self,
         request: Request<proto::ListTracksRequest>,

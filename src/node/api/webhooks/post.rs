@@ -133,7 +133,14 @@ impl Poster {
         why: &str,
         after_refusal: &str,
     ) {
-        let posts = &self.sessions.metrics.services.webhook_posts;
+        let metrics = &self.sessions.metrics.services;
+        let posts = &metrics.webhook_posts;
+        let status = if outcome == Outcome::Delivered {
+            "success"
+        } else {
+            "failure"
+        };
+        metrics.webhook_dispatches.add(&[status, ""], 1);
         if outcome == Outcome::Delivered {
             posts.with_label_values(&["delivered"]).inc();
             return;

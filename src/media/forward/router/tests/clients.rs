@@ -407,6 +407,7 @@ impl Publisher {
                     }
                 }
                 Packet::Remb { bitrate_bps, .. } => self.remb = Some(bitrate_bps),
+                Packet::ReferenceTime(_) => {}
                 other => panic!("unexpected {other:?}"),
             }
         }

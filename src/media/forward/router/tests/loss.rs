@@ -18,7 +18,7 @@ const SPEAKER: u64 = 1;
 const LISTENER: u64 = 2;
 
 /// Starts a call with a round trip of 100 ms. The listener is on the last of `nodes`.
-fn call(nodes: usize, mut publisher: Publisher, listener: Subscriber) -> World {
+pub(super) fn call(nodes: usize, mut publisher: Publisher, listener: Subscriber) -> World {
     let mut world = World::new(nodes, 1);
     world.client_network.delay_ms = 50;
     world.node_network.delay_ms = 75;
@@ -40,7 +40,7 @@ fn voice(listener: Subscriber) -> World {
 }
 
 /// Runs `count` periods of 400 ms, of which the peer loses the first `lost_ms`.
-fn outages(world: &mut World, peer: u64, lost_ms: u64, count: u32) {
+pub(super) fn outages(world: &mut World, peer: u64, lost_ms: u64, count: u32) {
     for _ in 0..count {
         world.outages.insert(PeerId(peer));
         world.run_ms(lost_ms);

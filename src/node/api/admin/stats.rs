@@ -1,0 +1,189 @@
+//! The admin RPCs that return what the nodes have measured. [`crate::stats`] collects it.
+
+use flotilla_control::stats::diagnosis::Diagnosis;
+use flotilla_control::stats::{Ends, HopHistory, Interval, SessionHistory, Symptom};
+use flotilla_media::stats::LayerReason;
+use flotilla_model::id::{Identity, NodeId, RoomName};
+use tonic::Status;
+
+use super::relay_stats::quality;
+use super::service::{AdminService, required};
+use super::{convert, proto};
+
+impl AdminService {
+    pub(super) async fn participant_stats(
+        &self,
+        request: &proto::GetParticipantStatsRequest,
+    ) -> Result<proto::GetParticipantStatsResponse, Status> {
+        let room = required("room", &request.room)?;
+        let identity = required("identity", &request.identity)?;
+        let (diagnosis, unreachable) = self.context.stats.diagnose(room, identity).await;
+        if diagnosis.sessions.is_empty() {
+            self.catch_up().await;
+            return Err(Status::not_found(
+                self.explain_absence(room, identity) + &name_unreachable(&unreachable),
+            ));
+        }
+        let problems = diagnosis.problems.iter().map(|problem| proto::Problem {
+            hop: problem.hop as u32,
+            symptom: symptom(Some(problem.symptom)).into(),
+            current: problem.is_current,
+            text: diagnosis.describe(problem),
+        });
+        Ok(proto::GetParticipantStatsResponse {
+            diagnosis: diagnosis.to_string() + &name_unreachable(&unreachable),
+            problems: problems.collect(),
+            sessions: diagnosis.sessions.iter().map(session).collect(),
+            hops: diagnosis
+                .hops
+                .iter()
+                .map(|(ends, history)| hop(&diagnosis, ends, history))
+                .collect(),
+            unreachable_nodes: unreachable.iter().map(|node| node.0).collect(),
+        })
+    }
+
+    fn explain_absence(&self, room: &str, identity: &str) -> String {
+        let state = self.context.group.state();
+        let name = RoomName::from(room);
+        match state.rooms.get(&name) {
+            Some(found) if found.participants.contains_key(&Identity::from(identity)) => {
+                format!("{identity:?} is in room {room:?}, but no node reports a connection of it")
+            }
+            None if !state.is_held_elsewhere(&name) => format!(
+                "room {room:?} does not exist, and no node has statistics of {identity:?} in it"
+            ),
+            _ => format!("no node has statistics of {identity:?} in room {room:?}"),
+        }
+    }
+
+    pub(super) async fn node_checks(&self) -> proto::CheckNodesResponse {
+        let mut replies = self.context.stats.check_all().await;
+        replies.answered.sort_by_key(|(id, _)| *id);
+        let state = self.context.group.state();
+        let nodes = replies
+            .answered
+            .into_iter()
+            .map(|(id, (reply, clock_offset_ms))| proto::NodeCheck {
+                id: id.0,
+                version: state
+                    .node(id)
+                    .map(|node| node.formats.label(&node.version))
+                    .unwrap_or_default(),
+                clock_offset_ms,
+                fsync_us: reply.fsync_us,
+                udp_addresses: reply.udp_addresses,
+                tcp_addresses: reply.tcp_addresses,
+                relays_up: reply.relays_up,
+                relays_down: reply.relays_down,
+            });
+        proto::CheckNodesResponse {
+            node: self.context.node.0,
+            nodes: nodes.collect(),
+            unreachable_nodes: replies.unreachable.iter().map(|node| node.0).collect(),
+        }
+    }
+}
+
+fn name_unreachable(nodes: &[NodeId]) -> String {
+    let ids: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+    match &ids[..] {
+        [] => String::new(),
+        [id] => format!(" (node {id} does not answer)"),
+        _ => format!(" (nodes {} do not answer)", ids.join(", ")),
+    }
+}
+
+fn session(session: &SessionHistory) -> proto::SessionStats {
+    proto::SessionStats {
+        sid: session.subject.sid.to_string(),
+        node: session.node.0,
+        began_at_ms: session.began_at.0,
+        ended_at_ms: session.end.and(Some(session.seen_at.0)),
+        reason: session.end.map(|reason| reason as i32),
+        path: session
+            .path
+            .clone()
+            .map(|(kind, address)| proto::MediaPath { kind, address }),
+    }
+}
+
+fn hop(diagnosis: &Diagnosis, ends: &Ends, history: &HopHistory) -> proto::HopStats {
+    let (kind, identity, from_node, to_node) = match ends {
+        Ends::Uplink(identity, node) => (
+            proto::HopKind::Uplink,
+            identity.as_str(),
+            None,
+            Some(node.0),
+        ),
+        Ends::Relay(from, to) => (proto::HopKind::Relay, "", Some(from.0), Some(to.0)),
+        Ends::Downlink(identity, node) => (
+            proto::HopKind::Downlink,
+            identity.as_str(),
+            Some(node.0),
+            None,
+        ),
+    };
+    let current = |latest: &Interval| diagnosis.is_in_use(latest).then(|| interval(latest));
+    let tracks = history.tracks.iter().map(|track| proto::TrackStats {
+        sid: track.track.to_string(),
+        kind: convert::kind(track.kind).into(),
+        source: track.source as i32,
+        layer: quality(track.layer).into(),
+        reason: reason(track.reason).into(),
+        current: current(&track.latest),
+        total: Some(interval(&track.total)),
+    });
+    proto::HopStats {
+        kind: kind.into(),
+        identity: identity.to_owned(),
+        from_node,
+        to_node,
+        current: history.series.last().and_then(current),
+        total: history.total().as_ref().map(interval),
+        history: history.series.iter().map(interval).collect(),
+        tracks: tracks.collect(),
+    }
+}
+
+fn interval(interval: &Interval) -> proto::Interval {
+    proto::Interval {
+        start_ms: interval.start.0,
+        end_ms: interval.end.0,
+        bitrate_bps: interval.bitrate_bps(),
+        packets: interval.packets,
+        loss_percent: interval.loss_percent(),
+        rtt_ms: interval.rtt_ms.map(u32::from),
+        jitter_ms: interval.jitter_ms.map(u32::from),
+        nacks: interval.nacks,
+        plis: interval.plis,
+        estimate_bps: interval.estimate_bps,
+        symptom: symptom(interval.symptom).into(),
+        bad_ms: interval.bad_ms,
+    }
+}
+
+const fn symptom(symptom: Option<Symptom>) -> proto::Symptom {
+    match symptom {
+        None => proto::Symptom::None,
+        Some(Symptom::Jitter) => proto::Symptom::Jitter,
+        Some(Symptom::Delay) => proto::Symptom::Delay,
+        Some(Symptom::StoppedLayers) => proto::Symptom::StoppedLayers,
+        Some(Symptom::Bandwidth) => proto::Symptom::Bandwidth,
+        Some(Symptom::Loss) => proto::Symptom::Loss,
+        Some(Symptom::Silence) => proto::Symptom::Silence,
+    }
+}
+
+const fn reason(reason: LayerReason) -> proto::LayerReason {
+    match reason {
+        LayerReason::Highest => proto::LayerReason::Highest,
+        LayerReason::Requested => proto::LayerReason::Requested,
+        LayerReason::Bandwidth => proto::LayerReason::Bandwidth,
+        LayerReason::Probing => proto::LayerReason::Probing,
+        LayerReason::Stopped => proto::LayerReason::Stopped,
+        LayerReason::Waiting => proto::LayerReason::Waiting,
+        LayerReason::Disabled => proto::LayerReason::Disabled,
+        LayerReason::Muted => proto::LayerReason::Muted,
+    }
+}

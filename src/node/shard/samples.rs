@@ -1,0 +1,83 @@
+//! Passes a shard's statistics to the node's `stats` task, without ever waiting.
+//!
+//! One queue carries all of them, so a session's last samples precede its end.
+
+use std::ops::Range;
+use std::time::Instant;
+
+use flotilla_control::stats::Subject;
+use flotilla_control::stats::diagnosis::Summary;
+use flotilla_media::command::{Command, PeerId};
+use flotilla_media::engine::Engine;
+use flotilla_media::path::Path;
+use flotilla_media::stats::{Hop, HopSample};
+use flotilla_model::id::UnixMillis;
+use flotilla_model::participant::LeaveReason;
+use tokio::sync::oneshot;
+
+use super::Shard;
+use crate::clock::wall_clock_ms;
+use crate::peers::SessionKey;
+
+/// Why a session has ended, and where its summary goes.
+pub type Departure = (LeaveReason, oneshot::Sender<Summary>);
+
+/// A message from a shard to the `stats` task.
+pub struct Report {
+    /// The shard's index.
+    pub shard: usize,
+    /// From the shard's previous sample until now.
+    pub period: Range<UnixMillis>,
+    /// What has happened.
+    pub change: Change,
+}
+
+/// The content of a [`Report`].
+pub enum Change {
+    /// A session has begun.
+    Began(SessionKey, Box<Subject>),
+    /// These peer connections are established.
+    Paths(Vec<(PeerId, Path)>),
+    /// The periodic samples of all hops.
+    Sampled(Vec<(Hop, HopSample)>),
+    /// A session has ended, with these last samples.
+    Ended(SessionKey, Vec<(Hop, HopSample)>, Option<Departure>),
+}
+
+impl Shard {
+    /// Queues a report, and returns its time. A full queue drops it.
+    pub(super) fn report(&self, change: Change) -> UnixMillis {
+        let now = UnixMillis(wall_clock_ms());
+        let report = Report {
+            shard: self.index,
+            period: self.sampled_at..now,
+            change,
+        };
+        if self.statistics.try_send(report).is_err() {
+            self.metrics.shard_events_dropped.inc();
+        }
+        now
+    }
+
+    pub(super) fn sample(&mut self, now: Instant, engine: &mut Engine) {
+        self.report(Change::Paths(engine.paths().collect()));
+        self.sampled_at = self.report(Change::Sampled(engine.take_samples(now)));
+        self.latency.export();
+    }
+
+    pub(super) fn detach(
+        &mut self,
+        now: Instant,
+        engine: &mut Engine,
+        session: SessionKey,
+        departure: Option<Departure>,
+    ) {
+        self.sessions.remove(&session);
+        let mut samples = Vec::new();
+        for peer in session.peers() {
+            engine.handle_command(now, Command::ClosePeer { peer });
+            samples.extend(engine.take_last_samples(now, peer));
+        }
+        self.report(Change::Ended(session, samples, departure));
+    }
+}
