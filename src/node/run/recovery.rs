@@ -7,8 +7,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use flotilla_config::Config;
 use flotilla_model::catalog::Entry;
+use flotilla_model::command::LoggedCommand;
 use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_raft::{Channels, GroupConfig, Image, PendingRecovery, StartError};
+use flotilla_signal::api::egress::recording;
 use flotilla_storage::OpenError;
 
 use super::discovery::resolve_seeds;
@@ -16,6 +18,7 @@ use super::{channels, group_config, offline_address};
 use crate::backup::Backup;
 use crate::clock::wall_clock_ms;
 use crate::data_dir::{DataDir, RECOVERY};
+use crate::proposal::new_request;
 use crate::secret::{self, Secrets};
 
 /// Age from which a recovery starts only if all former voters answer, in milliseconds. Such a late
@@ -207,6 +210,15 @@ pub async fn restore(
     let cipher = node.secrets.credentials(None);
     for change in image.state.reseals(|sealed| cipher.reseal(sealed)) {
         Arc::make_mut(&mut image.state).reseal(&change);
+    }
+    for command in recording::end_restored(&image.state) {
+        let entry = LoggedCommand {
+            at: image.origin.at,
+            request: new_request(),
+            command,
+            origin: None,
+        };
+        Arc::make_mut(&mut image.state).apply(&entry).result?;
     }
     // A damaged log is a reason to restore.
     if let Ok(Some(own)) = node.read().await? {

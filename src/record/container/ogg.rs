@@ -21,6 +21,8 @@ const LOST: &[u8] = &[0xfc];
 const LOST_MAX: u32 = 3;
 /// Packets on a page. Players seek to pages.
 const PAGE_PACKETS: u64 = 50;
+/// The highest position that a reader believes: 265 days.
+const GRANULE_MAX: u64 = 1 << 40;
 
 pub(super) struct Writer {
     pages: PacketWriter<'static, Vec<u8>>,
@@ -130,8 +132,10 @@ impl Demuxer for Reader {
     fn read(&mut self, chunk: Bytes) -> Result<Vec<Frame>, FormatError> {
         *self.pages.get_mut() = Cursor::new(chunk);
         let mut frames = Vec::new();
+        let mut end = 0;
         while let Some(packet) = self.pages.read_packet().map_err(invalid)? {
             if packet.absgp_page() != 0 {
+                end = packet.absgp_page().min(GRANULE_MAX) as i64;
                 let time = self.granule;
                 self.granule += opus_samples(&packet.data);
                 frames.push(Frame {
@@ -140,6 +144,12 @@ impl Demuxer for Reader {
                     data: packet.data.into(),
                 });
             }
+        }
+        // The pages' positions show the time of chunks that are missing before this one.
+        let missing = (end - self.granule).max(0);
+        self.granule += missing;
+        for frame in &mut frames {
+            frame.time += missing;
         }
         Ok(frames)
     }

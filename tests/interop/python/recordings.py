@@ -80,6 +80,9 @@ class S3:
     def read(self, name):
         return self.client.get_object(BUCKET, name).data
 
+    def objects(self, room):
+        return {name: self.read(name) for name in self.names(room)}
+
     def download(self, info, folder):
         """Returns the path of a copy of an egress's only file. Nothing but the manifest may lie beside it."""
         (file,) = info.file_results

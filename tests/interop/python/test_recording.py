@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import pathlib
+import shutil
 import subprocess
 import time
 
@@ -13,9 +14,13 @@ import pytest
 from backend import Receiver, join_token, restart, server_api
 from cluster import Cluster, free_port
 from livekit import api, rtc
-from media import KEY, Client, together, until, without_sdk_logs
-from recordings import S3, S3_SECRET, Audio, lossy_uplink, play_in_chromium, speak, video_frames
-from whip import participants
+from media import KEY, Client, together, token, until, without_sdk_logs
+from recordings import BUCKET, S3, S3_SECRET, Audio, lossy_uplink, play_in_chromium, speak, video_frames
+from test_audience import until_equal
+from test_go import program  # noqa: F401
+from test_regions import backups, failing_over
+from test_whip import stream
+from whip import HERTZ, libdatachannel, participants, publishing, write_clip
 
 CALL_SECONDS = int(os.environ.get("RECORDING_SECONDS", "600"))
 KILLS = int(os.environ.get("RECORDING_KILLS", "20"))
@@ -25,10 +30,10 @@ GAP_MAX = 3
 Status = api.EgressStatus
 
 
-def recording_cluster(nodes=3, failure_detection="2s", **recording):
+def recording_cluster(nodes=3, failure_detection="2s", regions=None, colocate=True, **recording):
     webhook = {"api_key": KEY, "allow_own_addresses": True}
     settings = {"recording": recording, "webhook": webhook, "cluster": {"failure_detection": failure_detection}}
-    return Cluster.running(nodes=nodes, settings=settings)
+    return Cluster.running(nodes=nodes, settings=settings, regions=regions, colocate=colocate)
 
 
 @pytest.fixture(autouse=True)
@@ -83,9 +88,19 @@ class Egress:
     @classmethod
     async def start(cls, url, request):
         async with server_api(url) as server:
-            is_track = isinstance(request, api.TrackEgressRequest)
-            start = server.egress.start_track_egress if is_track else server.egress.start_room_composite_egress
+            start = {
+                api.RoomCompositeEgressRequest: server.egress.start_room_composite_egress,
+                api.TrackEgressRequest: server.egress.start_track_egress,
+                api.StartEgressRequest: server.egress.start_egress,
+            }[type(request)]
             return cls(url, (await start(request)).egress_id)
+
+    @classmethod
+    async def active(cls, url, request):
+        """Starts an egress, and waits for its first media."""
+        egress = await cls.start(url, request)
+        egress.started_at = (await egress.reaches(Status.EGRESS_ACTIVE)).file_results[0].started_at / 1e9
+        return egress
 
     async def until(self, condition, seconds=40):
         deadline = time.monotonic() + seconds
@@ -113,9 +128,7 @@ async def recorded_tone(url, room, store=None):
     """Yields the active egress of a room in which one participant sends a tone."""
     async with together(Client(url, room, "caller")) as (caller,):
         await speak(caller, LOW)
-        egress = await Egress.start(url, mix(room, store))
-        egress.started_at = (await egress.reaches(Status.EGRESS_ACTIVE)).file_results[0].started_at / 1e9
-        yield egress
+        yield await Egress.active(url, mix(room, store))
 
 
 def missing_seconds(egress, path):
@@ -127,6 +140,18 @@ def missing_seconds(egress, path):
 
 async def node_of(cluster, room, egress):
     return (await asyncio.to_thread(cluster.homes, room))[egress.id]
+
+
+async def track_of(url, room, mime):
+    """Waits for a track with this codec, and returns its sid."""
+    sids = {}
+
+    async def is_published():
+        sids.update({track.mime_type: track.sid for one in (await participants(url, room)).values() for track in one.tracks})
+        return mime in sids
+
+    await until_equal(is_published, True, f"the presence of {mime}")
+    return sids[mime]
 
 
 def test_automatic_egress_records_an_agent_and_a_caller_on_their_own_channels(single, room):
@@ -496,3 +521,193 @@ def test_another_node_continues_in_s3(s3, room, tmp_path, fault, gap_max):
     gap = missing_seconds(egress, s3.download(info, tmp_path))
     print(f"{gap} s are missing")
     assert gap <= gap_max and not info.error
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("key, kill", [("recorder", False), ("recorder", True), ("writer", False)])
+def test_a_large_file_is_a_multipart_upload(s3, room, tmp_path, key, kill):
+    clip = write_clip(tmp_path, "--width=960", "--kbps=5000")
+
+    async def scenario(cluster):
+        url = cluster.url(1)
+        # The recorder runs where most participants are, so the kill spares the encoder.
+        others = together(*(Client(cluster.url(3), room, name) for name in ("anna", "ben")), auto_subscribe=False)
+        async with others, libdatachannel(f"{url}/whip/v1", token(room, "obs"), clip):
+            egress = await Egress.active(url, one_track(room, await track_of(url, room, "video/H264"), s3.upload(key)))
+            assert await node_of(cluster, room, egress) == 3
+            await asyncio.sleep(12)
+            if kill:
+                cluster.node(3).kill()
+            await asyncio.sleep(12)
+            return egress, await egress.stop()
+
+    with recording_cluster(failure_detection="500ms", colocate=False) as cluster:
+        egress, info = asyncio.run(scenario(cluster))
+    path, (file,) = s3.download(info, tmp_path), info.file_results
+    (times, _, counters), (played,) = zip(*video_frames(path)), play_in_chromium(path)
+    print(f"{file.size} bytes, {len(times)} frames, longest gap {max(numpy.diff(times)):.2f} s, Chromium {played}")
+    # The ETag of a multipart upload ends with its number of parts.
+    assert int(s3.client.stat_object(BUCKET, file.filename).etag.split("-")[1]) > 2
+    assert not info.error and None not in counters
+    # This encoder ignores key frame requests, and sends one each second.
+    assert 0 < min(numpy.diff(times)) and max(numpy.diff(times)) <= (GAP_MAX + 1 if kill else 0.5)
+    assert [times[-1], played["seconds"]] == pytest.approx(2 * [egress.stopped_at - egress.started_at], abs=1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("caller_returns", [False, True])
+def test_a_restored_backup_replaces_no_finished_file(s3, room, tmp_path, caller_returns):
+    async def scenario(cluster):
+        node = cluster.node(1)
+        arguments = str(tmp_path / "backup"), "--config", str(node.config)
+        async with recorded_tone(cluster.url(1), room, s3.upload()) as egress:
+            await asyncio.to_thread(cluster.cli, "cluster", "backup", *arguments)
+            await asyncio.sleep(2)
+            assert missing_seconds(egress, s3.download(await egress.stop(), tmp_path)) < 0.5
+        finished = s3.objects(room)
+        node.kill()
+        shutil.rmtree(node.folder / "data")
+        cluster.cli("cluster", "restore", *arguments)
+        await restart(cluster, 1)
+        async with contextlib.AsyncExitStack() as clients:
+            if caller_returns:
+                (caller,) = await clients.enter_async_context(together(Client(cluster.url(1), room, "caller")))
+                await speak(caller, HIGH)
+            info = await egress.until(lambda info: info.ended_at, 60)
+        assert s3.objects(room) == finished
+        assert info.status == Status.EGRESS_FAILED and "the cluster was restored" in info.error
+
+    with recording_cluster(1) as cluster:
+        asyncio.run(scenario(cluster))
+
+
+@pytest.mark.long
+def test_removing_the_recorder_of_a_dead_node_ends_its_egress(s3, room, tmp_path):
+    async def scenario(cluster):
+        # The leader survives, so the removal precedes the takeover.
+        leader = cluster.leader()
+        url, victim = cluster.url(leader), leader % 3 + 1
+        name = cluster.room_on(victim, room)
+        async with recorded_tone(url, name, s3.upload()) as egress, server_api(url) as server:
+            assert await node_of(cluster, name, egress) == victim
+            await asyncio.sleep(3)
+            cluster.node(victim).kill()
+            seconds = time.time() - egress.started_at
+            await server.room.remove_participant(api.RoomParticipantIdentity(room=name, identity=egress.id))
+            info = await egress.reaches(Status.EGRESS_COMPLETE)
+            assert list(cluster.homes(name)) == ["caller"]
+        audio = Audio(s3.download(info, tmp_path))
+        assert not info.error and seconds - GAP_MAX < audio.heard(LOW) <= audio.seconds < seconds
+
+    with recording_cluster() as cluster:
+        asyncio.run(scenario(cluster))
+
+
+@pytest.mark.long
+def test_the_rest_gets_its_own_file_if_another_region_has_made_the_file(single, s3, room, tmp_path):
+    name = f"{room}/call.ogg"
+
+    def finish_elsewhere():
+        temporary = s3.objects(room)
+        (tmp_path / "call.ogg").write_bytes(b"".join(temporary.values()))
+        s3.client.fput_object(BUCKET, name, str(tmp_path / "call.ogg"))
+        for one in temporary:
+            s3.client.remove_object(BUCKET, one)
+
+    async def scenario():
+        async with recorded_tone(single.url(1), room, s3.upload()) as egress:
+            await asyncio.sleep(3)
+            await asyncio.to_thread(finish_elsewhere)
+            await asyncio.sleep(6)
+            return egress, await egress.stop()
+
+    egress, info = asyncio.run(scenario())
+    objects, rest = s3.objects(room), f"{room}/call-rest{round(egress.started_at * 1000)}.ogg"
+    assert set(objects) == {name, rest, f"{room}/{egress.id}.json"}
+    assert objects[name] == (tmp_path / "call.ogg").read_bytes()
+    assert rest in [file.filename for file in info.file_results]
+    (tmp_path / "rest.ogg").write_bytes(objects[rest])
+    assert missing_seconds(egress, tmp_path / "rest.ogg") < Audio(tmp_path / "call.ogg").seconds + 0.5
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("source", ["template", "media"])
+def test_start_egress_records_a_mix_or_a_track(single, s3, room, tmp_path, source):
+    async def scenario():
+        async with together(Client(single.url(1), room, "caller")) as (caller,):
+            track = await speak(caller, LOW)
+            fields = {
+                "template": {"template": {"audio_only": True}},
+                "media": {"media": {"audio": {"routes": [{"track_id": track.sid}]}}, "preset": "PASSTHROUGH"},
+            }[source]
+            output = {"file": {"filepath": "{room_name}/call"}}
+            request = api.StartEgressRequest(room_name=room, outputs=[output], storage={"s3": s3.upload()}, **fields)
+            egress = await Egress.active(single.url(1), request)
+            await asyncio.sleep(2)
+            path = s3.download(await egress.stop(), tmp_path)
+            assert path.suffix == ".ogg" and missing_seconds(egress, path) < 0.5
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", ["PCMU", "PCMA"])
+def test_g711_is_recorded_as_opus(program, single, codec):  # noqa: F811
+    url = single.url(1)
+    nodes = json.dumps(3 * [{"url": url}])
+
+    async def scenario():
+        async with publishing(["env", f"FLOTILLA_NODES={nodes}", program, "-test.v", "-test.run", "^TestHoldG711$"]) as go:
+            room = f"TestHoldG711-{go.pid}"
+            egress = await Egress.active(url, one_track(room, await track_of(url, room, f"audio/{codec}")))
+            await asyncio.sleep(3)
+            assert missing_seconds(egress, (await egress.stop()).file_results[0].location) < 0.5
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_the_backup_region_continues_in_s3(s3, room, tmp_path):
+    regions = ["fra", "nyc", "sin"]
+
+    async def scenario(cluster):
+        backup = regions.index(backups(cluster, 3)["sin"][0]) + 1
+        async with failing_over(cluster, room, "caller", 3, backup) as caller:
+            await speak(caller, LOW)
+            egress = await Egress.active(cluster.url(3), mix(room, s3.upload()))
+            assert cluster.homes(room, 3)[egress.id] == 3
+            await asyncio.sleep(3)
+            cluster.node(3).kill()
+            egress.url = cluster.url(backup)
+            await asyncio.sleep(12)
+            assert cluster.homes(room, backup)[egress.id] == backup
+            return egress, await egress.stop()
+
+    with recording_cluster(failure_detection="500ms", regions=regions) as cluster:
+        egress, info = asyncio.run(scenario(cluster))
+    gap = missing_seconds(egress, s3.download(info, tmp_path))
+    print(f"{gap} s are missing")
+    # A region is lost after 5 s of silence.
+    assert gap <= 5 + GAP_MAX and not info.error
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("content", ["mix", "track"])
+def test_a_muted_track_is_not_recorded_although_its_publisher_sends(single, room, content):
+    url = single.url(1)
+
+    async def scenario():
+        # WHIP cannot tell an encoder about a mute.
+        async with stream(single, room, "ffmpeg"), server_api(url) as server:
+            sid = await track_of(url, room, "audio/opus")
+            egress = await Egress.active(url, mix(room) if content == "mix" else one_track(room, sid))
+            await asyncio.sleep(2)
+            await server.room.mute_published_track(api.MuteRoomTrackRequest(room=room, identity="ffmpeg", track_sid=sid, muted=True))
+            muted_after = time.time() - egress.started_at
+            await asyncio.sleep(3)
+            return muted_after, await egress.stop()
+
+    muted_after, info = asyncio.run(scenario())
+    audio = Audio(info.file_results[0].location)
+    print(f"muted after {muted_after:.2f} s of {audio.seconds:.2f} s, tone {audio.beeps(HERTZ, LEFT)}")
+    assert audio.beeps(HERTZ, LEFT)[-1][1] == pytest.approx(muted_after, abs=0.3)

@@ -157,6 +157,29 @@ pub fn apply(context: Context<'_>, egress: &Operation, change: &Change) -> Optio
     Some(replace(egress, changed(context, egress, change)?))
 }
 
+/// Returns the commands that end the recordings in a backup's `state`. Each may have been stopped since.
+pub fn end_restored(state: &flotilla_model::State) -> Vec<Command> {
+    let open = state.open_operations();
+    let own = open
+        .values()
+        .filter(|egress| egress.recording.is_some() && state.regions.supervises(egress));
+    own.map(|egress| {
+        let mut info = info_of(egress);
+        end(&mut info, "Cluster restored");
+        info.updated_at += 1;
+        replace(
+            egress,
+            Operation {
+                stage: Stage::Ending,
+                updated_at_ns: info.updated_at,
+                info: prost::Message::encode_to_vec(&info),
+                ..Operation::clone(egress)
+            },
+        )
+    })
+    .collect()
+}
+
 fn replace(old: &Operation, new: Operation) -> Command {
     Command::Operation(OperationCommand::Replace(new.into(), Some(old.written_at)))
 }
@@ -289,7 +312,7 @@ pub fn enter(
             identity,
             sid: me.sid.clone(),
         }),
-        // The API has removed it, or a restore has. Only the loss of its region lets it join again.
+        // The API has removed it. Only the loss of its region lets it join again.
         None if egress.stage > Stage::Starting
             && egress.region.as_str() == context.config.region =>
         {
