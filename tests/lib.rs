@@ -2,7 +2,8 @@
 //! simulated power cuts. The client uses webrtc-rs's peer connection instead of the server's media
 //! stack.
 
-pub mod client;
+pub use flotilla_client::{self as client, tunnel};
+
 pub mod cluster;
 pub mod disk;
 pub mod process;
@@ -10,4 +11,3 @@ pub mod room_service;
 pub mod synthetic;
 pub mod tls;
 pub mod token;
-pub mod tunnel;

@@ -20,6 +20,7 @@ use crate::demo;
 pub(crate) mod admin;
 mod cluster;
 pub(crate) mod dev;
+mod doctor;
 mod keys;
 mod livekit;
 mod node;
@@ -60,6 +61,8 @@ enum Command {
     Region(region::RegionCommand),
     /// Inspect or change a running cluster through a node's admin port.
     Admin(admin::AdminArgs),
+    /// Test a deployment as a client does: TLS, token, WebSocket, and media over UDP, TCP and TURN. Exit with 2 if a check fails.
+    Doctor(doctor::DoctorArgs),
     /// List the nodes of the cluster.
     ListNodes(ConfigArgs),
     /// List the ports that the configured node listens on.
@@ -261,6 +264,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         Command::Node(command) => node::run(command),
         Command::Region(command) => region::run(command),
         Command::Admin(args) => runtime()?.block_on(admin::run(args)),
+        Command::Doctor(args) => runtime()?.block_on(doctor::run(args)),
         Command::GenerateKeys => keys::run(),
         Command::Token(command) => token::run(command),
         Command::ConfigReference { livekit } => {

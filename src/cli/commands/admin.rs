@@ -10,7 +10,8 @@ use flotilla_config::Config;
 use flotilla_node::api::admin::Starting;
 use flotilla_node::api::admin::proto::{self, LogId, RegionStatus};
 
-use self::client::{Client, TlsFiles};
+use self::client::Client;
+pub(super) use self::client::TlsFiles;
 
 mod client;
 mod json;
@@ -50,18 +51,8 @@ pub(crate) struct AdminArgs {
     /// Consistency level for reads of the replicated state.
     #[arg(long, global = true, value_enum, default_value_t = Consistency::Linearizable)]
     consistency: Consistency,
-    /// PEM file of the CA that signed the node's certificate.
-    #[arg(long, global = true, value_name = "FILE")]
-    ca_file: Option<PathBuf>,
-    /// PEM client certificate for mutual TLS.
-    #[arg(long, global = true, value_name = "FILE", requires = "key_file")]
-    cert_file: Option<PathBuf>,
-    /// PEM private key of the client certificate.
-    #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
-    key_file: Option<PathBuf>,
-    /// Expected name in the node's certificate. Defaults to the host of --address.
-    #[arg(long, global = true, value_name = "NAME")]
-    domain: Option<String>,
+    #[command(flatten)]
+    tls: TlsFiles,
     #[command(subcommand)]
     command: AdminCommand,
 }
@@ -317,19 +308,23 @@ pub(super) async fn download_backup(args: &AdminArgs) -> anyhow::Result<Vec<u8>>
     client(args)?.backup().await
 }
 
+/// Returns the health of a node's region, and that node's checks of all nodes.
+pub(super) async fn check_nodes(
+    address: &str,
+    token: Option<&str>,
+    tls: &TlsFiles,
+) -> anyhow::Result<(proto::GetStatusResponse, proto::CheckNodesResponse)> {
+    let mut client = Client::new(address, token, tls, proto::Consistency::Stale)?;
+    Ok((client.status().await?.status, client.check_nodes().await?))
+}
+
 /// Creates a client for the node at `--address`.
 fn client(args: &AdminArgs) -> anyhow::Result<Client> {
-    let tls = TlsFiles {
-        authority: args.ca_file.clone(),
-        certificate: args.cert_file.clone(),
-        key: args.key_file.clone(),
-        domain: args.domain.clone(),
-    };
     let consistency = match args.consistency {
         Consistency::Linearizable => proto::Consistency::Linearizable,
         Consistency::Stale => proto::Consistency::Stale,
     };
-    Client::new(&args.address, args.token.as_deref(), &tls, consistency)
+    Client::new(&args.address, args.token.as_deref(), &args.tls, consistency)
 }
 
 /// Executes a command and returns its output as JSON and as text.
@@ -524,7 +519,7 @@ async fn set_status(
 }
 
 /// Writes to stdout. Exits quietly on a broken pipe, for example after `| head`.
-fn emit(text: &str) -> anyhow::Result<()> {
+pub(super) fn emit(text: &str) -> anyhow::Result<()> {
     let mut output = io::stdout().lock();
     match output
         .write_all(text.as_bytes())

@@ -21,26 +21,34 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Number of entries requested per page.
 const PAGE_SIZE: u32 = 1000;
 
-/// The client's TLS settings.
-#[derive(Clone, Default)]
-pub(super) struct TlsFiles {
-    pub(super) authority: Option<PathBuf>,
-    pub(super) certificate: Option<PathBuf>,
-    pub(super) key: Option<PathBuf>,
-    pub(super) domain: Option<String>,
+// The client's TLS settings. A doc comment would become a command's description.
+#[derive(clap::Args, Clone, Default)]
+pub(crate) struct TlsFiles {
+    /// PEM file of the CA that signed the admin port's certificate.
+    #[arg(long, global = true, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// PEM client certificate for mutual TLS.
+    #[arg(long, global = true, value_name = "FILE", requires = "key_file")]
+    cert_file: Option<PathBuf>,
+    /// PEM private key of the client certificate.
+    #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
+    key_file: Option<PathBuf>,
+    /// Expected name in the admin port's certificate. Defaults to the host of its address.
+    #[arg(long, global = true, value_name = "NAME")]
+    domain: Option<String>,
 }
 
 impl TlsFiles {
     fn is_given(&self) -> bool {
-        self.authority.is_some() || self.certificate.is_some() || self.domain.is_some()
+        self.ca_file.is_some() || self.cert_file.is_some() || self.domain.is_some()
     }
 
     fn config(&self) -> anyhow::Result<ClientTlsConfig> {
         let mut config = ClientTlsConfig::new();
-        if let Some(authority) = &self.authority {
+        if let Some(authority) = &self.ca_file {
             config = config.ca_certificate(Certificate::from_pem(read(authority)?));
         }
-        if let (Some(certificate), Some(key)) = (&self.certificate, &self.key) {
+        if let (Some(certificate), Some(key)) = (&self.cert_file, &self.key_file) {
             config = config.identity(Identity::from_pem(read(certificate)?, read(key)?));
         }
         if let Some(domain) = &self.domain {
@@ -166,7 +174,7 @@ impl Client {
         match status.code() {
             _ if unreachable => anyhow!(
                 "the admin port {address} cannot be reached ({}): check that the node is running and \
-                 that --address matches its `admin.bind`",
+                 that the address matches its `admin.bind`",
                 root_cause(status)
             ),
             Code::Unauthenticated => anyhow!(
@@ -223,6 +231,12 @@ impl Client {
             consistency: self.consistency.into(),
         });
         let response = self.service.list_nodes(request).await;
+        self.unpack(response)
+    }
+
+    pub(super) async fn check_nodes(&mut self) -> anyhow::Result<proto::CheckNodesResponse> {
+        let request = self.unary(proto::CheckNodesRequest {});
+        let response = self.service.check_nodes(request).await;
         self.unpack(response)
     }
 

@@ -1,10 +1,10 @@
 //! Renders `flotilla admin participant`: the diagnosis, the sessions, and the figures of each hop and track.
 
-use comfy_table::Table;
+use comfy_table::{Table, presets};
 use flotilla_node::api::admin::proto::{self, HopStats, Interval, LayerReason};
 
 use super::json::name;
-use super::table::{ago, row, table};
+use super::table::{ago, row};
 
 /// Maximum number of problems below the diagnosis.
 const OTHER_PROBLEMS_MAX: usize = 8;
@@ -45,9 +45,17 @@ pub(super) fn report(stats: &proto::GetParticipantStatsResponse, shows_history: 
         );
     }
     for (title, table) in tables.iter().filter(|(_, table)| !table.is_empty()) {
-        text += &format!("\n{}{table}\n", line(title));
+        text += &format!("\n{}{}\n", line(title), table.trim_fmt());
     }
     text
+}
+
+/// Has no lines between its rows, so that the diagnosis stays on the screen.
+fn table(header: &[&str]) -> Table {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING);
+    table.set_header(header.iter().copied());
+    table
 }
 
 fn sessions(sessions: &[proto::SessionStats]) -> Table {

@@ -13,7 +13,7 @@ use super::json::{kind, name, region_status, role};
 /// Maximum number of characters in a cell.
 const CELL_MAX: usize = 48;
 
-pub(super) fn table(header: &[&str]) -> Table {
+fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_HORIZONTAL_ONLY);
     table.set_header(header.iter().copied());

@@ -1,5 +1,6 @@
-//! The WebSocket of a test client: binary protobuf frames.
+//! The WebSocket of a client: binary protobuf frames.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
@@ -12,35 +13,52 @@ use proto::signal_response::Message as Response;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpSocket;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Error;
-use tokio_tungstenite::tungstenite::http::Uri;
+use tokio_tungstenite::tungstenite::http::{StatusCode, Uri};
 use tokio_tungstenite::tungstenite::protocol::Message;
 
 use super::Options;
 
-/// An open signal connection.
-pub(super) struct Socket(WebSocketStream<Box<dyn Io>>);
+/// An open signal connection, and the responses that were read ahead.
+pub(super) struct Socket(WebSocketStream<Box<dyn Io>>, VecDeque<Response>);
+
+/// An HTTP response in place of the WebSocket.
+#[derive(Debug, thiserror::Error)]
+#[error("{status}: {body}")]
+pub struct Refused {
+    /// Its status.
+    pub status: StatusCode,
+    /// Its body.
+    pub body: String,
+}
 
 trait Io: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Io for T {}
 
-/// Trusts the system's certificate authorities, or those of `SSL_CERT_FILE`.
-static TLS: LazyLock<TlsConnector> = LazyLock::new(|| {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let config = ClientConfig::builder().with_root_certificates(roots);
-    Arc::new(config.with_no_client_auth()).into()
-});
+/// Returns TLS settings that trust the system's certificate authorities, or those of `SSL_CERT_FILE`.
+#[must_use]
+pub fn system_tls() -> Arc<ClientConfig> {
+    static TLS: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let config = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("the provider has the default versions");
+        Arc::new(config.with_root_certificates(roots).with_no_client_auth())
+    });
+    TLS.clone()
+}
 
 /// Where a server's URL leads.
 pub struct Server {
     /// The host's address. IPv4 is preferred.
     pub address: SocketAddr,
     /// The name in the server's certificate, if the URL asks for TLS.
-    tls_name: Option<String>,
+    pub tls_name: Option<String>,
 }
 
 /// Parses a server's URL, and resolves its host.
@@ -121,14 +139,22 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
         .context("the signal connection")?;
     stream.set_nodelay(true)?;
     let stream: Box<dyn Io> = match tls_name {
-        Some(name) => Box::new(TLS.connect(name.try_into()?, stream).await.context("TLS")?),
+        Some(name) => Box::new(
+            TlsConnector::from(system_tls())
+                .connect(name.try_into()?, stream)
+                .await
+                .context("TLS")?,
+        ),
         None => Box::new(stream),
     };
     match tokio_tungstenite::client_async(&full, stream).await {
-        Ok((stream, _)) => Ok(Socket(stream)),
+        Ok((stream, _)) => Ok(Socket(stream, VecDeque::new())),
         Err(Error::Http(answer)) => {
             let body = answer.body().clone().unwrap_or_default();
-            bail!("{}: {}", answer.status(), String::from_utf8_lossy(&body));
+            bail!(Refused {
+                status: answer.status(),
+                body: String::from_utf8_lossy(&body).into_owned()
+            });
         }
         Err(failure) => Err(failure).context("the signal connection failed"),
     }
@@ -137,6 +163,27 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
 impl Socket {
     /// Receives the next signal response. Returns `None` if the server has closed the connection.
     pub(super) async fn next(&mut self) -> Result<Option<Response>> {
+        match self.1.pop_front() {
+            Some(response) => Ok(Some(response)),
+            None => self.read().await,
+        }
+    }
+
+    /// Returns the SDP of the next offer, which [`Self::next`] still yields.
+    pub(super) async fn peek_offer(&mut self) -> Result<String> {
+        loop {
+            if let Some(Response::Offer(offer)) = self.1.back() {
+                return Ok(offer.sdp.clone());
+            }
+            let response = self
+                .read()
+                .await?
+                .context("the server closed the connection")?;
+            self.1.push_back(response);
+        }
+    }
+
+    async fn read(&mut self) -> Result<Option<Response>> {
         while let Some(frame) = self.0.next().await {
             match frame {
                 Ok(Message::Binary(bytes)) => {

@@ -1,34 +1,34 @@
-//! The client side of ICE-TCP and of TURN over TCP or TLS.
+//! The client side of ICE-TCP and of TURN over UDP, TCP or TLS. The `webrtc` crate has TURN only over UDP.
 //!
-//! Tests can send TURN requests directly on a [`Connection`]. The test client's peer connections get a
+//! Callers can send TURN requests directly on a [`Connection`]. The client's peer connections get a
 //! virtual UDP socket that tunnels their datagrams.
 
 use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use flotilla_media::framing::{Framing, write_prefixed};
-use flotilla_media::turn::REALM;
 use rtc_crypto::providers::AwsLcRsCrypto;
 use rtc_stun::attributes::{ATTR_ERROR_CODE, ATTR_NONCE, ATTR_REALM, ATTR_USERNAME};
 use rtc_stun::integrity::MessageIntegrity;
 use rtc_stun::message::{
-    CLASS_REQUEST, METHOD_ALLOCATE, METHOD_CHANNEL_BIND, Message, MessageType, Method, Setter,
-    TransactionId,
+    CLASS_REQUEST, METHOD_ALLOCATE, METHOD_BINDING, METHOD_CHANNEL_BIND, Message, MessageType,
+    Method, Setter, TransactionId,
 };
 use rtc_turn::proto::PROTO_UDP;
 use rtc_turn::proto::channum::ChannelNumber;
 use rtc_turn::proto::peeraddr::PeerAddress;
 use rtc_turn::proto::reqtrans::RequestedTransport;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpSocket;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use webrtc::runtime::{AsyncUdpSocket, RecvMeta, Transmit};
@@ -36,19 +36,28 @@ use webrtc::runtime::{AsyncUdpSocket, RecvMeta, Transmit};
 const CHANNEL: u16 = 0x4000;
 /// Queue capacity in datagrams, per direction. A full queue drops new datagrams.
 const QUEUE: usize = 4096;
+/// Time after which a request over UDP is sent again (RFC 8489 const QUEUE: usize = 4096;6.2.1).
+const RETRANSMIT_AFTER: Duration = Duration::from_millis(500);
+
+/// The code of a TURN server's error response.
+#[derive(Debug, thiserror::Error)]
+#[error("TURN error {0}")]
+pub struct TurnError(pub u16);
 
 /// Settings for tunnelling a client's media to a node over ICE-TCP or TURN.
 #[derive(Clone, Debug)]
 pub struct Tunnel {
-    /// The node's IPv4 address and TCP port.
+    /// The server's address and port.
     pub address: SocketAddr,
+    /// Whether TURN runs over UDP.
+    pub is_udp: bool,
     /// Whether the stream uses ICE-TCP or TURN framing.
     pub framing: Framing,
     /// TLS configuration and server name (SNI).
     pub tls: Option<(Arc<ClientConfig>, String)>,
     /// PROXY protocol header, sent first. Empty for none.
     pub proxy_header: String,
-    /// TURN user name and password. The test client takes them from the join response.
+    /// TURN user name and password. The client takes them from the join response.
     pub login: (String, String),
     /// Read rate limit in bytes per second. 0 means unlimited.
     pub read_rate: Arc<AtomicU64>,
@@ -65,7 +74,8 @@ pub struct Connection {
     pub io: Box<dyn Duplex>,
     tunnel: Tunnel,
     unread: BytesMut,
-    nonce: Option<Vec<u8>>,
+    /// The realm and the nonce of the server's challenge.
+    challenge: Option<(String, Vec<u8>)>,
 }
 
 impl Tunnel {
@@ -76,6 +86,7 @@ impl Tunnel {
             address,
             framing,
             tls: None,
+            is_udp: false,
             proxy_header: String::new(),
             login: Default::default(),
             read_rate: Arc::default(),
@@ -87,7 +98,25 @@ impl Tunnel {
     /// # Errors
     /// Fails if the TCP or TLS handshake fails.
     pub async fn open(&self) -> Result<Connection> {
-        let socket = TcpSocket::new_v4()?;
+        let io = if self.is_udp {
+            Box::new(Datagrams(connect_udp(self.address).await?))
+        } else {
+            self.open_stream().await?
+        };
+        Ok(Connection {
+            io,
+            tunnel: self.clone(),
+            unread: BytesMut::new(),
+            challenge: None,
+        })
+    }
+
+    async fn open_stream(&self) -> Result<Box<dyn Duplex>> {
+        let socket = if self.address.is_ipv4() {
+            TcpSocket::new_v4()?
+        } else {
+            TcpSocket::new_v6()?
+        };
         if self.read_rate.load(Ordering::Relaxed) > 0 {
             // Shrink the receive buffer to model a slow link. The default would absorb megabytes.
             socket.set_recv_buffer_size(8 * 1024)?;
@@ -95,19 +124,13 @@ impl Tunnel {
         let mut stream = socket.connect(self.address).await?;
         stream.set_nodelay(true)?;
         stream.write_all(self.proxy_header.as_bytes()).await?;
-        let io: Box<dyn Duplex> = match self.tls.clone() {
+        Ok(match self.tls.clone() {
             Some((config, name)) => Box::new(
                 TlsConnector::from(config)
                     .connect(name.try_into()?, stream)
                     .await?,
             ),
             None => Box::new(stream),
-        };
-        Ok(Connection {
-            io,
-            tunnel: self.clone(),
-            unread: BytesMut::new(),
-            nonce: None,
         })
     }
 
@@ -147,7 +170,12 @@ impl Tunnel {
             tokio::select! {
                 next = to_send.recv() => connection.send(&next.context("closed")?.1).await?,
                 frame = read => {
-                    let datagram = frame?.slice(if self.framing == Framing::Turn { 4 } else { 0 }..);
+                    let frame = frame?;
+                    let datagram = match self.framing {
+                        Framing::Ice => frame,
+                        Framing::Turn if frame.starts_with(&CHANNEL.to_be_bytes()) => frame.slice(4..),
+                        Framing::Turn => continue,
+                    };
                     let micros = (datagram.len() as u64 * 1_000_000).checked_div(self.read_rate.load(Ordering::Relaxed));
                     read_at = micros.map(|micros| Instant::now() + Duration::from_micros(micros));
                     let _ = received.try_send((peer, datagram));
@@ -158,10 +186,18 @@ impl Tunnel {
 }
 
 impl Connection {
+    /// Sends a STUN Binding request, and waits for the response without a timeout.
+    ///
+    /// # Errors
+    /// Same as [`Self::allocate`].
+    pub async fn ping(&mut self) -> Result<()> {
+        self.request(METHOD_BINDING, &[]).await
+    }
+
     /// Sends a TURN Allocate request.
     ///
     /// # Errors
-    /// Fails on an I/O error, or with `TURN error` and the server's error code.
+    /// Fails on an I/O error, or with [`TurnError`].
     pub async fn allocate(&mut self) -> Result<()> {
         self.request(
             METHOD_ALLOCATE,
@@ -218,27 +254,48 @@ impl Connection {
             attributes
                 .iter()
                 .try_for_each(|one| one.add_to(&mut message))?;
-            if let Some(nonce) = &self.nonce {
+            if let Some((realm, nonce)) = &self.challenge {
                 let (name, password) = self.tunnel.login.clone();
                 message.add(ATTR_USERNAME, name.as_bytes());
-                message.add(ATTR_REALM, REALM.as_bytes());
+                message.add(ATTR_REALM, realm.as_bytes());
                 message.add(ATTR_NONCE, nonce);
                 MessageIntegrity::new_long_term_integrity_with_provider(
                     name,
-                    REALM.into(),
+                    realm.clone(),
                     password,
                     &AwsLcRsCrypto,
                 )?
                 .add_to(&mut message)?;
             }
-            self.io.write_all(&message.raw).await?;
-            message.unmarshal_binary(&self.frame().await?)?;
+            let message = self.exchange(&message).await?;
             match message.get(ATTR_ERROR_CODE).as_deref() {
-                Ok([_, _, 4, 1, ..]) if self.nonce.is_none() => {
-                    self.nonce = Some(message.get(ATTR_NONCE)?)
+                Ok([_, _, 4, 1, ..]) if self.challenge.is_none() => {
+                    self.challenge = Some((
+                        String::from_utf8(message.get(ATTR_REALM)?)?,
+                        message.get(ATTR_NONCE)?,
+                    ))
                 }
-                Ok([_, _, class, number, ..]) => bail!("TURN error {class}{number:02}"),
+                Ok([_, _, class, number, ..]) => {
+                    bail!(TurnError(u16::from(*class) * 100 + u16::from(*number)))
+                }
                 _ => return Ok(()),
+            }
+        }
+    }
+
+    async fn exchange(&mut self, request: &Message) -> Result<Message> {
+        self.io.write_all(&request.raw).await?;
+        loop {
+            match timeout(RETRANSMIT_AFTER, self.frame()).await {
+                Ok(frame) => {
+                    let mut response = Message::new();
+                    response.unmarshal_binary(&frame?)?;
+                    if response.transaction_id == request.transaction_id {
+                        return Ok(response);
+                    }
+                }
+                Err(_) if self.tunnel.is_udp => self.io.write_all(&request.raw).await?,
+                Err(_) => {}
             }
         }
     }
@@ -264,6 +321,55 @@ impl Connection {
                 "closed by the node"
             );
         }
+    }
+}
+
+/// Returns a UDP socket for one remote address.
+///
+/// # Errors
+/// This host has no route to it.
+pub async fn connect_udp(to: SocketAddr) -> io::Result<UdpSocket> {
+    let any = if to.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    socket.connect(to).await?;
+    Ok(socket)
+}
+
+/// TURN over UDP as a stream. Each write is one datagram, and each read is padded as over TCP.
+struct Datagrams(UdpSocket);
+
+impl AsyncRead for Datagrams {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.0.poll_recv(cx, buffer))?;
+        let padding = buffer.filled().len().wrapping_neg() % 4;
+        buffer.put_slice(&[0; 3][..padding.min(buffer.remaining())]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Datagrams {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.0.poll_send(cx, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 }
 

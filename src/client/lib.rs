@@ -1,4 +1,4 @@
-//! A LiveKit client for `tests/e2e`, `tests/load` and `jepsen`, built on the `webrtc` crate.
+//! A LiveKit client for `flotilla doctor`, the load generator and the tests, built on the `webrtc` crate.
 //!
 //! It uses the `/rtc` endpoint with separate publisher and subscriber peer connections. It reports
 //! every RTP packet and data message with its arrival time. One task per client performs all SDP
@@ -8,8 +8,10 @@ mod peer;
 mod resume;
 mod signal;
 mod tap;
+pub mod tunnel;
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -26,7 +28,7 @@ use webrtc::data_channel::DataChannel;
 use crate::tunnel::Tunnel;
 
 pub use peer::Sender;
-pub use signal::{Server, resolve};
+pub use signal::{Refused, Server, resolve, system_tls};
 pub use tap::{Reading, Tap};
 
 /// A received RTP packet with its arrival time.
@@ -70,7 +72,7 @@ impl Message {
     }
 }
 
-/// Connection options of a test client.
+/// Connection options of a client.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Base URL of a node, such as `http://host:port` or `wss://host`.
@@ -93,7 +95,9 @@ pub struct Options {
     pub tap: Option<Arc<Tap>>,
     /// With a `tap`: published packets get transport-wide sequence numbers and sender reports.
     pub sends_transport_cc: bool,
-    /// Carries media over TCP instead of UDP.
+    /// Replaces the server's ICE candidates by this UDP address.
+    pub candidate: Option<SocketAddr>,
+    /// Carries media over TCP or TURN.
     pub tunnel: Option<Tunnel>,
     /// Timeout for the join response, and for establishing the peer connection.
     pub timeout: Duration,
@@ -121,6 +125,7 @@ impl Options {
             keeps_media: false,
             tap: None,
             sends_transport_cc: false,
+            candidate: None,
             tunnel: None,
             timeout: Duration::from_secs(15),
             resume_at: Vec::new(),
@@ -156,19 +161,99 @@ struct Publish {
 
 const QUEUE: usize = 65_536;
 
+/// A participant that has joined, and has no peer connection yet.
+pub struct Joined {
+    /// The server's join response.
+    pub join: Box<proto::JoinResponse>,
+    socket: signal::Socket,
+}
+
+/// The addresses of a server's ICE candidates.
+#[derive(Clone, Debug, Default)]
+pub struct Candidates {
+    /// Those for UDP.
+    pub udp: Vec<SocketAddr>,
+    /// Those for ICE over TCP.
+    pub tcp: Vec<SocketAddr>,
+}
+
+impl Joined {
+    /// Joins a room.
+    ///
+    /// # Errors
+    /// Fails on timeout, or with [`Refused`].
+    pub async fn open(options: &Options) -> Result<Self> {
+        let (socket, join) = tokio::time::timeout(options.timeout, signal::open(options))
+            .await
+            .context("no answer to the join")??;
+        Ok(Self { join, socket })
+    }
+
+    /// Waits for the server's first offer, and returns the candidates in it.
+    ///
+    /// # Errors
+    /// The signal connection ends first.
+    pub async fn candidates(&mut self) -> Result<Candidates> {
+        let mut found = Candidates::default();
+        for line in self
+            .socket
+            .peek_offer()
+            .await?
+            .lines()
+            .filter(|line| line.starts_with("a=candidate:"))
+        {
+            let words: Vec<_> = line.split(' ').collect();
+            if let [_, _, protocol, _, ip, port, ..] = words[..]
+                && let (Ok(ip), Ok(port)) = (ip.parse(), port.parse())
+            {
+                let list = if protocol.eq_ignore_ascii_case("udp") {
+                    &mut found.udp
+                } else {
+                    &mut found.tcp
+                };
+                let address = SocketAddr::new(ip, port);
+                if !list.contains(&address) {
+                    list.push(address);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Leaves the room.
+    pub async fn leave(mut self) {
+        let _ = self.socket.send(leave_request()).await;
+        self.socket.close().await;
+    }
+}
+
+fn leave_request() -> Request {
+    Request::Leave(proto::LeaveRequest {
+        reason: proto::DisconnectReason::ClientInitiated as i32,
+        ..Default::default()
+    })
+}
+
 impl Client {
     /// Joins a room and waits until the subscriber connection is established.
     ///
     /// # Errors
-    /// Fails on timeout, or with the HTTP status and body if the server refuses the join.
+    /// Fails on timeout, or with [`Refused`].
     pub async fn connect(mut options: Options) -> Result<Self> {
-        let timeout = options.timeout;
-        let (socket, join) = tokio::time::timeout(timeout, signal::open(&options))
-            .await
-            .context("no answer to the join")??;
-        if let Some((tunnel, server)) = options.tunnel.as_mut().zip(join.ice_servers.first()) {
+        let joined = Joined::open(&options).await?;
+        if let Some((tunnel, server)) = options.tunnel.as_mut().zip(joined.join.ice_servers.first())
+        {
             tunnel.login = (server.username.clone(), server.credential.clone());
         }
+        Self::establish(joined, options).await
+    }
+
+    /// Waits until the subscriber connection of a participant is established.
+    ///
+    /// # Errors
+    /// Fails on timeout, or if the session ends.
+    pub async fn establish(Joined { join, socket }: Joined, options: Options) -> Result<Self> {
+        let timeout = options.timeout;
         let (packet_in, packets) = mpsc::channel(QUEUE);
         let (message_in, messages) = mpsc::channel(QUEUE);
         let (responses, _) = broadcast::channel(1024);
@@ -212,9 +297,10 @@ impl Client {
             resumes,
             driver,
         };
-        let up = tokio::time::timeout(timeout, is_up)
-            .await
-            .context("the subscriber connection did not come up")?;
+        let Ok(up) = tokio::time::timeout(timeout, is_up).await else {
+            let _ = client.request(leave_request()).await;
+            bail!("the subscriber connection did not come up");
+        };
         if up.is_err() {
             client.driver.await.context("the session's task")??;
             bail!("the session ended before its connection came up");
@@ -315,11 +401,7 @@ impl Client {
 
     /// Sends a leave request and waits up to three seconds for the session to close.
     pub async fn leave(self) {
-        let leave = proto::LeaveRequest {
-            reason: proto::DisconnectReason::ClientInitiated as i32,
-            ..Default::default()
-        };
-        let _ = self.request(Request::Leave(leave)).await;
+        let _ = self.request(leave_request()).await;
         let abort = self.driver.abort_handle();
         if tokio::time::timeout(Duration::from_secs(3), self.driver)
             .await

@@ -1,5 +1,6 @@
-//! The two peer connections of a test client, on the `webrtc` crate.
+//! The two peer connections of a client, on the `webrtc` crate.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -46,6 +47,8 @@ pub(super) struct Peers {
     subscriber: Arc<dyn PeerConnection>,
     pub(super) channels: Channels,
     offers: u32,
+    /// See [`Options::candidate`].
+    candidate: Option<SocketAddr>,
     /// Whether an offer awaits its answer.
     pub(super) is_offering: bool,
     /// Receive statistics for building RTCP feedback. Set only for load test clients, which count
@@ -367,6 +370,7 @@ impl Peers {
             subscriber,
             channels,
             offers: 0,
+            candidate: options.candidate,
             is_offering: false,
             streams: if options.feedback { streams } else { None },
             pending_candidates: [Some(vec![]), Some(vec![])],
@@ -391,6 +395,26 @@ impl Peers {
         }
         *before = Some(fingerprint.to_owned());
         Ok(())
+    }
+
+    fn with_candidate(&self, sdp: &str) -> String {
+        let Some(address) = self.candidate else {
+            return sdp.to_owned();
+        };
+        let only = format!(
+            "a=candidate:1 1 udp 1 {} {} typ host\r\n",
+            address.ip(),
+            address.port()
+        );
+        sdp.split_inclusive('\n')
+            .map(|line| {
+                if line.starts_with("a=candidate:") {
+                    &only
+                } else {
+                    line
+                }
+            })
+            .collect()
     }
 
     /// Returns true if outstanding reliable data has had no acknowledgement for [`ACK_TIMEOUT`].
@@ -423,7 +447,7 @@ impl Peers {
         }
         self.note_certificate(proto::SignalTarget::Subscriber, &offer.sdp)?;
         self.state.offer = Some(offer.clone());
-        let remote = RTCSessionDescription::offer(offer.sdp.clone())?;
+        let remote = RTCSessionDescription::offer(self.with_candidate(&offer.sdp))?;
         self.subscriber
             .set_remote_description(remote)
             .await
@@ -442,7 +466,7 @@ impl Peers {
     pub(super) async fn answered(&mut self, answer: &proto::SessionDescription) -> Result<()> {
         self.note_certificate(proto::SignalTarget::Publisher, &answer.sdp)?;
         self.is_offering = false;
-        let remote = RTCSessionDescription::answer(answer.sdp.clone())?;
+        let remote = RTCSessionDescription::answer(self.with_candidate(&answer.sdp))?;
         self.publisher
             .set_remote_description(remote)
             .await
