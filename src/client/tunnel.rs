@@ -36,7 +36,7 @@ use webrtc::runtime::{AsyncUdpSocket, RecvMeta, Transmit};
 const CHANNEL: u16 = 0x4000;
 /// Queue capacity in datagrams, per direction. A full queue drops new datagrams.
 const QUEUE: usize = 4096;
-/// Time after which a request over UDP is sent again (RFC 8489 const QUEUE: usize = 4096;6.2.1).
+/// Time after which a request over UDP is sent again (RFC 8489 §6.2.1).
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(500);
 
 /// The code of a TURN server's error response.

@@ -88,7 +88,18 @@ impl HopHistory {
     /// Returns all intervals as one, or `None` if the hop has carried no track.
     #[must_use]
     pub fn total(&self) -> Option<Interval> {
-        self.series.iter().copied().reduce(Interval::merge)
+        let total = self.series.iter().copied().reduce(Interval::merge)?;
+        let time = |symptom: &Symptom| -> u64 {
+            self.series
+                .iter()
+                .filter(|one| one.symptom == Some(*symptom))
+                .map(|one| u64::from(one.bad_ms))
+                .sum()
+        };
+        Some(Interval {
+            symptom: total.symptom.and(Symptom::ALL.into_iter().max_by_key(time)),
+            ..total
+        })
     }
 
     fn position(&self, track: &TrackSid) -> Result<usize, usize> {
@@ -211,6 +222,14 @@ pub enum Ends {
     /// To a subscriber from its home.
     #[n(2)]
     Downlink(#[n(0)] Identity, #[n(1)] NodeId),
+}
+
+impl Ends {
+    /// Returns the node that measures the hop.
+    const fn node(&self) -> NodeId {
+        let (Self::Uplink(_, node) | Self::Relay(_, node) | Self::Downlink(_, node)) = self;
+        *node
+    }
 }
 
 /// The statistics of one node. The caller numbers the sessions.

@@ -295,6 +295,7 @@ impl Shards {
                 metrics: metrics.clone(),
                 exported: Exported::default(),
                 statistics: statistics.clone(),
+                stalled_until: UnixMillis(0),
                 sampled_at: UnixMillis(crate::clock::wall_clock_ms()),
                 latency: metrics.hops.forward_latency(),
                 poll_at: None,
@@ -398,6 +399,7 @@ struct Shard {
     exported: Exported,
     statistics: mpsc::Sender<Report>,
     sampled_at: UnixMillis,
+    stalled_until: UnixMillis,
     latency: ForwardLatency,
     /// When the engine must be polled again.
     poll_at: Option<Instant>,
@@ -478,7 +480,11 @@ impl Shard {
                 .watch_reports(watched.map(|reports| &reports.socket));
             self.socket.wait(&self.extra_sockets, wait)?;
             let now = Instant::now();
-            self.check_lease(now, lateness(self.iteration_start, wait, now));
+            let late = lateness(self.iteration_start, wait, now);
+            if wait.is_some() {
+                self.record_lateness(late);
+            }
+            self.check_lease(now, late);
             if !self.handle_commands(now, engine) {
                 return Ok(());
             }

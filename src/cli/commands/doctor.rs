@@ -189,7 +189,7 @@ impl Doctor {
             "exp": flotilla_node::clock::wall_clock_ms() / 1000 + 600,
             "video": { "room": self.room, "roomJoin": true, "roomCreate": true },
             // A named agent keeps the automatic ones out of the room.
-            "roomConfig": { "agents": [{ "agentName": "flotilla-doctor" }] },
+            "roomConfig": { "agents": [{ "agentName": "flotilla-doctor" }], "maxParticipants": 16 },
         }))?;
         let token = token::create(claims, &self.args.api_key, &self.args.api_secret)?;
         Ok(Options {

@@ -23,7 +23,7 @@ pub struct Problem {
     pub hop: usize,
     /// What is wrong.
     pub symptom: Symptom,
-    /// Whether one of the last two samples of a hop in use has it.
+    /// Whether the latest measurement of a hop in use has it.
     pub is_current: bool,
     /// The intervals with this symptom, merged.
     pub interval: Interval,
@@ -102,19 +102,19 @@ impl Diagnosis {
     fn find_problems(&self) -> Vec<Problem> {
         let mut ranked = Vec::new();
         for (hop, (_, HopHistory { series, .. })) in self.hops.iter().enumerate() {
-            let is_in_use = series.last().is_some_and(|last| self.is_in_use(last));
+            let recent_count = match series.last() {
+                Some(last) if !self.is_in_use(last) => 0,
+                // Browsers report on audio only every five seconds, so one sample can lack a report.
+                Some(last) if last.expected == 0 => 2,
+                _ => 1,
+            };
             for symptom in Symptom::ALL {
                 let has = |one: &&Interval| one.symptom == Some(symptom);
                 let Some(interval) = series.iter().filter(has).copied().reduce(Interval::merge)
                 else {
                     continue;
                 };
-                // Browsers report on audio only every five seconds, so one sample can lack a report.
-                let mut recent = series
-                    .iter()
-                    .rev()
-                    .take(if is_in_use { 2 } else { 0 })
-                    .enumerate();
+                let mut recent = series.iter().rev().take(recent_count).enumerate();
                 let severity = recent
                     .find(|(_, one)| has(one))
                     .map(|(age, one)| (symptom, Reverse(age), one.loss_permille_max));
@@ -131,6 +131,10 @@ impl Diagnosis {
             }
         }
         ranked.sort_by_key(|(rank, _)| *rank);
+        let mut stalled = BTreeSet::new();
+        ranked.retain(|(_, one)| {
+            one.symptom != Symptom::Stall || stalled.insert(self.hops[one.hop].0.node())
+        });
         ranked.into_iter().map(|(_, problem)| problem).collect()
     }
 
@@ -150,6 +154,7 @@ impl Diagnosis {
 
     fn describe_without_time(&self, problem: &Problem) -> String {
         let hop = match &self.hops[problem.hop].0 {
+            ends if problem.symptom == Symptom::Stall => format!("node {}", ends.node()),
             Ends::Uplink(identity, node) => format!("uplink from {identity} to node {node}"),
             Ends::Relay(from, to) => format!("relay from node {from} to node {to}"),
             Ends::Downlink(identity, node) => format!("downlink from node {node} to {identity}"),
@@ -168,6 +173,7 @@ impl Diagnosis {
             }
             (Symptom::Bandwidth, None) => "video reduced to fit the bandwidth".to_owned(),
             (Symptom::Loss, _) => format!("up to {} % loss", (interval.loss_permille_max + 5) / 10),
+            (Symptom::Stall, _) => "stalls of its media thread".to_owned(),
             (Symptom::Silence, _) => "no packets".to_owned(),
         };
         format!("{hop}: {symptom} for {}", span(interval.bad_ms.into()))
@@ -195,7 +201,7 @@ impl fmt::Display for Diagnosis {
             Some(worst) => write!(f, "{state} now, after a bad {}", self.describe(worst)),
             None if last.is_some_and(|one| one.path.is_none()) => write!(
                 f,
-                "{state}: the client joined, but reached no media port; run `flotilla doctor` from its network"
+                "{state}: the client has reached no media port; if that lasts, run `flotilla doctor` from its network"
             ),
             None if self.hops.is_empty() => write!(
                 f,

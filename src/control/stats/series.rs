@@ -42,17 +42,21 @@ pub enum Symptom {
     /// No packet arrives.
     #[n(5)]
     Silence,
+    /// The node's own media thread has stalled for 400 ms or more, so the figures say little about the network.
+    #[n(6)]
+    Stall,
 }
 
 impl Symptom {
     /// All symptoms.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Jitter,
         Self::Delay,
         Self::StoppedLayers,
         Self::Bandwidth,
         Self::Loss,
         Self::Silence,
+        Self::Stall,
     ];
 
     /// Returns the name in metrics and logs.
@@ -65,6 +69,7 @@ impl Symptom {
             Self::Bandwidth => "bandwidth",
             Self::Loss => "loss",
             Self::Silence => "silence",
+            Self::Stall => "stall",
         }
     }
 }
@@ -158,7 +163,8 @@ impl Interval {
             Symptom::StoppedLayers => matches!(hop, Hop::Uplink(_)) && has(LayerReason::Stopped),
             Symptom::Bandwidth => has(LayerReason::Bandwidth),
             Symptom::Loss => own.lost >= BAD_LOST_MIN && own.loss_permille_max >= BAD_LOSS_PERMILLE,
-            Symptom::Silence => sample.is_silent,
+            Symptom::Silence => sample.measured.is_silent,
+            Symptom::Stall => sample.has_stalled,
         });
         Self {
             estimate_bps: sample.estimate.map(|estimate| clamp(estimate.0)),

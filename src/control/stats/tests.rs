@@ -202,6 +202,33 @@ fn client_without_a_connection_or_tracks_is_not_called_good() {
 }
 
 #[test]
+fn stall_is_the_nodes_problem_and_a_hops_total_has_its_longest_symptom() {
+    let mut call = Call::new();
+    call.run(1, Some(0));
+    for (number, hop) in [(1, UP), (2, UP), (2, DOWN)] {
+        call.nodes[0].record_client(
+            &period(number),
+            1,
+            hop,
+            &HopSample {
+                has_stalled: true,
+                ..sample([1], 50)
+            },
+        );
+    }
+    let diagnosis = call.diagnose("anna");
+    assert_eq!(
+        diagnosis.to_string(),
+        "bad node 1: stalls of its media thread for 10 s so far"
+    );
+    assert_eq!(diagnosis.problems.len(), 2);
+    assert_eq!(
+        diagnosis.hops[0].1.total().expect("sampled").symptom,
+        Some(Symptom::Stall)
+    );
+}
+
+#[test]
 fn worst_symptom_of_a_sample_counts() {
     let mut sample = sample([1], 4);
     let symptom = |sample: &HopSample| Interval::of_hop(&period(0), UP, sample).symptom;
@@ -213,7 +240,8 @@ fn worst_symptom_of_a_sample_counts() {
             Symptom::StoppedLayers => sample.tracks[0].reason = LayerReason::Stopped,
             Symptom::Bandwidth => sample.tracks[0].reason = LayerReason::Bandwidth,
             Symptom::Loss => sample.measured.counts.lost = 5,
-            Symptom::Silence => sample.is_silent = true,
+            Symptom::Silence => sample.measured.is_silent = true,
+            Symptom::Stall => sample.has_stalled = true,
         }
         assert_eq!(symptom(&sample), Some(expected));
     }

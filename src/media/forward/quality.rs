@@ -42,6 +42,8 @@ fn below_best(penalty: u32) -> ConnectionQuality {
 pub struct QualityMeter {
     /// Whether any RTP or RTCP has arrived since the last sample.
     pub is_heard: bool,
+    /// Whether any had arrived before that sample.
+    pub was_heard: bool,
     /// The most simulcast layers that any subscribed track lacks.
     pub missing_layers: u8,
     /// The participant's quality over all its peer connections. Subscribers of its tracks get it.
@@ -89,6 +91,7 @@ impl QualityMeter {
             self.sum = 0;
             self.samples = 0;
         }
+        self.was_heard |= self.is_heard;
         let is_silent = !std::mem::take(&mut self.is_heard) && expects_media;
         self.silent_samples = if is_silent {
             self.silent_samples.saturating_add(1)

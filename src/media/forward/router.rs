@@ -539,7 +539,7 @@ impl Router {
         for key in keys {
             let track = &mut self.tracks[key];
             if track.source == TrackSource::Local(peer) {
-                self.samples.add_source(track, &self.peers, true);
+                self.samples.add_source(now, track, &self.peers, true);
                 let kind = track.kind;
                 track.set_source(now, TrackSource::Pending, kind, REORDER_CLIENT);
             }

@@ -112,6 +112,8 @@ pub struct Cold {
     pub counts: Counts,
     /// The totals at the last sample.
     sampled: Counts,
+    /// Number of consecutive samples with packets, of which no report has confirmed any.
+    pub unconfirmed_samples: u8,
     /// The publisher's connection quality, as last reported to the subscriber.
     pub publisher_quality: Option<ConnectionQuality>,
     /// The earliest time to request a key frame for a layer switch.
@@ -208,6 +210,7 @@ impl Subscription {
                 reports: Reports::default(),
                 counts: Counts::default(),
                 sampled: Counts::default(),
+                unconfirmed_samples: 0,
                 publisher_quality: None,
                 key_frame_at: now,
                 switches: 0,
@@ -279,11 +282,19 @@ impl Subscription {
 
     /// Returns the increase of the counters since the last call.
     pub fn take_counts(&mut self) -> Counts {
-        self.cold.sampled.advance(Counts {
+        let counts = self.cold.sampled.advance(Counts {
             packets: self.packets,
             bytes: self.bytes,
             ..self.cold.counts
-        })
+        });
+        let is_unconfirmed =
+            counts.packets > 0 && counts.expected == 0 && self.cold.reports.has_report();
+        self.cold.unconfirmed_samples = if is_unconfirmed {
+            self.cold.unconfirmed_samples.saturating_add(1)
+        } else {
+            0
+        };
+        counts
     }
 
     /// Returns the outbound SSRC, if negotiated.

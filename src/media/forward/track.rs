@@ -147,7 +147,7 @@ pub struct Track {
     /// Whether the current source was told of a subscriber.
     pub is_subscriber_reported: bool,
     /// When the current source was set.
-    source_since: Option<Instant>,
+    pub source_since: Option<Instant>,
     /// The track's current encodings.
     pub codecs: Vec<TrackCodec>,
     /// The backup codec, if the track has one that differs from its primary codec.

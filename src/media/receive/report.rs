@@ -71,6 +71,10 @@ pub struct Reception {
     /// Interarrival jitter in RTP ticks, scaled by 16 (RFC 3550 §A.8).
     jitter: u32,
     transit: Option<u32>,
+    /// The packets sent and received at the last sender report.
+    reported: Option<(u32, u64)>,
+    /// Whether packets were sent between the last two sender reports, and none arrived.
+    pub has_lost_all: bool,
     last_report: u32,
     last_report_at: Option<Instant>,
 }
@@ -113,6 +117,13 @@ impl Reception {
     pub fn sender_reported(&mut self, now: Instant, ntp: u64) {
         self.last_report = (ntp >> 16) as u32;
         self.last_report_at = Some(now);
+    }
+
+    /// Records the packet count of a sender report.
+    pub fn compare_count(&mut self, sent: u32) {
+        let before = self.reported.replace((sent, self.received));
+        self.has_lost_all =
+            before.is_some_and(|before| before.0 != sent && before.1 == self.received);
     }
 
     /// Returns the interarrival jitter in RTP timestamp units.

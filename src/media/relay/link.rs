@@ -23,6 +23,8 @@ const RTT_DEFAULT: Duration = Duration::from_millis(50);
 
 /// A larger gap in the packet counter is no loss: the sender's engine has restarted.
 const GAP_MAX: u64 = 1 << 24;
+/// Limits the effect of one late ping on the jitter.
+const JITTER_STEP_MAX: Duration = Duration::from_millis(200);
 
 /// The local inputs to a link's key derivation.
 #[derive(Clone, Copy)]
@@ -262,8 +264,11 @@ impl Link {
             self.last_pong = Some(now);
             let sample = now.saturating_duration_since(sent);
             if let Some(before) = self.latest_rtt.replace(sample) {
-                self.jitter =
-                    Some((self.jitter.unwrap_or_default() * 15 + sample.abs_diff(before)) / 16);
+                self.jitter = Some(
+                    (self.jitter.unwrap_or_default() * 15
+                        + sample.abs_diff(before).min(JITTER_STEP_MAX))
+                        / 16,
+                );
             }
             self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         }

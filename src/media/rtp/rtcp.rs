@@ -113,7 +113,7 @@ pub enum Packet<'a> {
     Twcc(&'a [u8]),
     /// An extended report with an RRTR block. Other blocks are ignored.
     ReferenceTime(ReferenceTime),
-    /// An extended report that answers an RRTR, and has none itself (RFC 3611 /// An unsupported packet type.4.5).
+    /// An extended report that answers an RRTR, and has none itself (RFC 3611 §4.5).
     Dlrr {
         /// The answered RRTR.
         to: ReferenceTime,
@@ -437,7 +437,7 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// Appends an RRTR with this NTP timestamp (RFC 3611 /// Appends the answer to an RRTR4.4).
+    /// Appends an RRTR with this NTP timestamp (RFC 3611 §4.4).
     pub fn reference_time(&mut self, sender: u32, ntp: u64) -> bool {
         let Some(body) = self.reserve(0, EXTENDED_REPORT, 16) else {
             return false;

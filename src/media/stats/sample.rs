@@ -87,6 +87,8 @@ pub struct Measured {
     pub rtt: Option<Duration>,
     /// Interarrival jitter (RFC 3550 §6.4.1). For a relay, it is that of the link's pings.
     pub jitter: Option<Duration>,
+    /// Whether nothing arrives although it should.
+    pub is_silent: bool,
 }
 
 /// Why a hop carries no higher layer of a track.
@@ -146,8 +148,8 @@ pub struct HopSample {
     pub estimate: Option<Bitrate>,
     /// The quality of a client's peer connection.
     pub quality: Option<ConnectionQuality>,
-    /// Whether nothing arrives although it should.
-    pub is_silent: bool,
+    /// Whether the shard's own thread has stalled. The shard sets it.
+    pub has_stalled: bool,
     /// The tracks, including those that have ended in this interval.
     pub tracks: Vec<TrackSample>,
 }

@@ -197,7 +197,7 @@ impl Shared {
     fn refuse_as_full(&self, room: &RoomName, identity: &Identity) -> Response {
         let reason = "the nodes of this region are full; try again later";
         info!(%room, identity = identity.as_str(), status = 503, reason, "participant refused");
-        self.metrics.sessions.count_refusal(503);
+        self.metrics.sessions.count_refusal(503, reason);
         let refused = &self.metrics.upgrades_refused;
         refused.with_label_values(&["503"]).inc();
         text(503, reason)

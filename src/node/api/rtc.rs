@@ -235,7 +235,10 @@ async fn open(
             send_and_close(socket, &resume_removal(reason), limit).await
         }),
         Err(refusal) => {
-            shared.metrics.sessions.count_refusal(refusal.status);
+            shared
+                .metrics
+                .sessions
+                .count_refusal(refusal.status, &refusal.text);
             shared
                 .metrics
                 .upgrades_refused

@@ -3,7 +3,7 @@
 //! One queue carries all of them, so a session's last samples precede its end.
 
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_control::stats::Subject;
 use flotilla_control::stats::diagnosis::Summary;
@@ -18,6 +18,11 @@ use tokio::sync::oneshot;
 use super::Shard;
 use crate::clock::wall_clock_ms;
 use crate::peers::SessionKey;
+
+/// A delay of the thread from which its samples blame the node, and not the network.
+const STALL_MIN: Duration = Duration::from_millis(400);
+/// Time after a stall in which the packets that waited distort the measurements, in milliseconds.
+const STALL_EFFECT_MS: u64 = 2_000;
 
 /// Why a session has ended, and where its summary goes.
 pub type Departure = (LeaveReason, oneshot::Sender<Summary>);
@@ -59,9 +64,16 @@ impl Shard {
         now
     }
 
+    /// Notes that the thread has run this much later than it should.
+    pub(super) fn record_lateness(&mut self, late: Duration) {
+        if late >= STALL_MIN {
+            self.stalled_until = UnixMillis(wall_clock_ms() + STALL_EFFECT_MS);
+        }
+    }
+
     pub(super) fn sample(&mut self, now: Instant, engine: &mut Engine) {
         self.report(Change::Paths(engine.paths().collect()));
-        self.sampled_at = self.report(Change::Sampled(engine.take_samples(now)));
+        self.sampled_at = self.report(Change::Sampled(self.with_stall(engine.take_samples(now))));
         self.latency.export();
     }
 
@@ -78,6 +90,13 @@ impl Shard {
             engine.handle_command(now, Command::ClosePeer { peer });
             samples.extend(engine.take_last_samples(now, peer));
         }
-        self.report(Change::Ended(session, samples, departure));
+        self.report(Change::Ended(session, self.with_stall(samples), departure));
+    }
+
+    fn with_stall(&self, mut samples: Vec<(Hop, HopSample)>) -> Vec<(Hop, HopSample)> {
+        for (_, sample) in &mut samples {
+            sample.has_stalled = self.stalled_until > self.sampled_at;
+        }
+        samples
     }
 }

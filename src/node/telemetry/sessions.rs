@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use flotilla_model::command::Rejection;
 use flotilla_model::id::{Identity, TrackSid};
 use flotilla_model::participant::{Client, LeaveReason};
 use flotilla_model::room::Room;
@@ -150,9 +151,9 @@ impl SessionMetrics {
             .observe(&[protocol_label(protocol)], millis_since(started));
     }
 
-    /// Counts a join that was refused with this HTTP status.
-    pub fn count_refusal(&self, status: u16) {
-        let state = if status < 500 {
+    /// Counts a join that was refused with this HTTP status and reason. A full room is no failure of the server.
+    pub fn count_refusal(&self, status: u16, reason: &str) {
+        let state = if status < 500 || reason == Rejection::RoomFull.to_string() {
             "signal_validation_failed"
         } else {
             "signal_failed"

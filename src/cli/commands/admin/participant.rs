@@ -109,12 +109,26 @@ fn hops(
 }
 
 fn history(hop: &HopStats) -> Table {
-    let mut table = table(&[&["time"][..], &FIGURES, &["state"]].concat());
+    let mut table = table(&[&["time in UTC"][..], &FIGURES, &["state"]].concat());
     for interval in &hop.history {
-        let time = format!("{} to {} ago", ago(interval.start_ms), ago(interval.end_ms));
+        let time = format!(
+            "{} to {}",
+            time_of_day(interval.start_ms),
+            time_of_day(interval.end_ms)
+        );
         row(&mut table, cells(time, interval, state(interval)));
     }
     table
+}
+
+fn time_of_day(at_ms: u64) -> String {
+    let seconds = at_ms / 1000;
+    format!(
+        "{:02}:{:02}:{:02}",
+        seconds / 3600 % 24,
+        seconds / 60 % 60,
+        seconds % 60
+    )
 }
 
 fn label(hop: &HopStats) -> String {
@@ -149,6 +163,8 @@ fn or_blank<T>(value: Option<T>, show: impl Fn(T) -> String) -> String {
 
 fn state(interval: &Interval) -> String {
     match interval.symptom() {
+        proto::Symptom::None if interval.packets == 0 => "idle".to_owned(),
+        proto::Symptom::None if interval.loss_percent.is_none() => "no report".to_owned(),
         proto::Symptom::None => "good".to_owned(),
         symptom => format!(
             "BAD for {} s: {}",

@@ -23,6 +23,9 @@ const MISSING_MAX: usize = 2;
 const PAYLOAD_LEN: usize = 1_150;
 const PACKET_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Timeout for a peer connection, and for each packet.
+const MEDIA_TIMEOUT: Duration = Duration::from_secs(6);
+
 /// What a server offers one participant. Another node may offer other addresses.
 pub(super) struct Offered {
     candidates: Candidates,
@@ -80,6 +83,14 @@ enum Path {
     Turn(usize),
 }
 
+/// Why a call has failed.
+enum Failure {
+    /// The join or the probe has found the cause.
+    Known(Outcome),
+    /// The path answers, but the call timed out.
+    Timeout(Outcome),
+}
+
 impl Doctor {
     pub(super) async fn check_media(&mut self, offered: Offered) {
         let Candidates { udp, tcp } = &offered.candidates;
@@ -108,61 +119,61 @@ impl Doctor {
         }
     }
 
+    /// Makes a call, and another after a timeout: a handshake of the `webrtc` crate can stall.
     async fn call(&self, path: Path) -> Outcome {
-        let (publisher, through) = match self.connect(path, true).await {
-            Ok(connected) => connected,
-            Err(failure) => return failure,
-        };
-        let outcome = match self.connect(path, false).await {
-            Ok((mut subscriber, _)) => {
-                let arrived = exchange(&publisher, &mut subscriber).await;
-                subscriber.leave().await;
-                assess(arrived, &through)
-            }
-            Err(failure) => failure,
-        };
+        let mut result = self.attempt(path).await;
+        if let Err(Failure::Timeout(_)) = result {
+            result = self.attempt(path).await;
+        }
+        result.unwrap_or_else(|(Failure::Known(outcome) | Failure::Timeout(outcome))| outcome)
+    }
+
+    async fn attempt(&self, path: Path) -> Result<Outcome, Failure> {
+        let (publisher, through) = self.connect(path, true).await?;
+        let result = async {
+            let (mut subscriber, _) = self.connect(path, false).await?;
+            let arrived = exchange(&publisher, &mut subscriber).await;
+            subscriber.leave().await;
+            assess(arrived, &through)
+        }
+        .await;
         publisher.leave().await;
-        outcome
+        result
     }
 
     /// Returns a client that has only this path, and the address that it uses.
-    async fn connect(&self, path: Path, publishes: bool) -> Result<(Client, String), Outcome> {
-        let (joined, mut options, offered) = self.open().await?;
+    async fn connect(&self, path: Path, publishes: bool) -> Result<(Client, String), Failure> {
+        let (joined, mut options, offered) = self.open().await.map_err(Failure::Known)?;
+        options.timeout = MEDIA_TIMEOUT;
         options.publishes = publishes;
         let through = match route(path, &offered, &mut options).await {
             Ok(through) => through,
             Err(failure) => {
                 joined.leave().await;
-                return Err(failure);
+                return Err(Failure::Known(failure));
             }
         };
         match Client::establish(joined, options).await {
             Ok(client) => Ok((client, through)),
-            Err(error) => Err(Outcome::failed(
+            Err(error) => Err(Failure::Timeout(Outcome::failed(
                 format!("{through} answers, but {error:#}"),
-                "Check that rtc.node_ip leads to this node alone, and that no firewall drops DTLS.",
-            )),
+                "Packet loss can cause this. If it always fails, check that rtc.node_ip leads to this node alone, and that no firewall drops DTLS.",
+            ))),
         }
     }
 }
 
-fn assess(arrived: anyhow::Result<usize>, through: &str) -> Outcome {
-    match arrived {
-        Ok(count) => {
-            let detail = format!("{count} of {PACKETS} packets arrived through {through}");
-            if count + MISSING_MAX < PACKETS {
-                return Outcome::warning(
-                    detail,
-                    "Try from another network. If it loses packets too, check the node's link and load.",
-                );
-            }
-            Outcome::ok(detail)
-        }
-        Err(error) => Outcome::failed(
-            format!("connected through {through}, but {error:#}"),
-            "Check that packets of 1,250 bytes pass, that the nodes reach each other's UDP ports, and that Opus is enabled.",
-        ),
+fn assess(arrived: anyhow::Result<usize>, through: &str) -> Result<Outcome, Failure> {
+    let count = arrived.map_err(|error| {
+let remedy = "Check for loss, that packets of 1,250 bytes pass, that the nodes reach each other's UDP ports, and that Opus is enabled.";
+Failure::Timeout(Outcome::failed(format!("connected through {through}, but {error:#}"), remedy)) })?;
+    let detail = format!("{count} of {PACKETS} packets arrived through {through}");
+    if count + MISSING_MAX < PACKETS {
+        let remedy =
+            "Try from another network. If it loses packets too, check the node's link and load.";
+        return Ok(Outcome::warning(detail, remedy));
     }
+    Ok(Outcome::ok(detail))
 }
 
 /// Finds an address that answers on `path`, and restricts `options` to it.
@@ -244,7 +255,7 @@ fn unreachable_remedy(protocol: Protocol, port: u16, addresses: &[SocketAddr]) -
     let open = protocol.open_port(port);
     if addresses.iter().all(is_private) {
         format!(
-            "The address is private: for clients in other networks, set rtc.use_external_ip or rtc.node_ip. {open}."
+            "{open}. The address is private: for clients in other networks, set rtc.use_external_ip or rtc.node_ip."
         )
     } else {
         format!("{open}, and check that this address leads to the node.")
@@ -346,7 +357,7 @@ async fn exchange(publisher: &Client, subscriber: &mut Client) -> anyhow::Result
     let (_, sender) = publisher.publish("doctor", "audio/opus").await?;
     let receive = async {
         let mut next = async || {
-            tokio::time::timeout(STEP_TIMEOUT, subscriber.packets.recv())
+            tokio::time::timeout(MEDIA_TIMEOUT, subscriber.packets.recv())
                 .await
                 .ok()
                 .flatten()

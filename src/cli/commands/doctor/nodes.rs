@@ -27,7 +27,7 @@ impl Doctor {
         if args.token.is_none() && args.address.is_none() {
             return self.report(
                 "nodes",
-                Outcome::skipped("give the admin port's --address and --token to check every node"),
+                Outcome::skipped("the calls may have used only one node; give an admin port's --address and --token to check all"),
             );
         }
         let address = args.address.as_deref().unwrap_or("127.0.0.1:7891");
@@ -57,9 +57,7 @@ impl Doctor {
             },
         );
         for id in &checks.unreachable_nodes {
-            let remedy = format!(
-                "Start it and open its cluster port, or run `flotilla cluster remove {id}`."
-            );
+            let remedy = "Check that it runs this version, and open its cluster port. If it is gone for good, follow the runbook.";
             self.report(
                 &format!("node {id}"),
                 Outcome::failed(format!("it does not answer node {}", checks.node), remedy),
@@ -186,7 +184,7 @@ fn fsync(node: &NodeCheck) -> Outcome {
 fn versions(nodes: &[NodeCheck]) -> Outcome {
     let all: BTreeSet<_> = nodes.iter().map(|node| &node.version).collect();
     if all.len() <= 1 {
-        return Outcome::ok(format!("all run {}", list(all)));
+        return Outcome::ok(format!("all that answer run {}", list(all)));
     }
     Outcome::warning(
         list(

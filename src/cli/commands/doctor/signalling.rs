@@ -26,7 +26,9 @@ pub(super) fn parse(url: &str) -> anyhow::Result<Uri> {
     uri.filter(|uri| {
         matches!(uri.scheme_str(), Some("ws" | "wss" | "http" | "https")) && uri.query().is_none()
     })
-    .with_context(|| format!("`{url}` is not a URL such as ws://host:7880 or wss://host"))
+    .with_context(|| {
+        format!("`{url}` is not a URL such as ws://host:7880, ws://[::1]:7880 or wss://host")
+    })
 }
 
 impl Doctor {
@@ -58,12 +60,24 @@ impl Doctor {
             401 if body.contains("no access token") => {
                 "Let the proxy pass the query of each request."
             }
+            401 if body.contains("token") && self.args.api_secret == super::DEV_SECRET => {
+                "This was the secret of `flotilla dev`. Give a pair from the nodes' `keys` with --api-key and --api-secret."
+            }
             401 if body.contains("token") => {
                 "Give a pair from the nodes' `keys` with --api-key and --api-secret."
             }
             301..=308 => "Use the URL that the redirect leads to. No SDK follows one.",
             500.. => UNAVAILABLE,
-            _ => "Check the URL, and let the proxy pass /rtc and every path below it to the nodes.",
+            400 if body.contains("HTTPS") => "This port expects TLS: use wss://.",
+            _ if path.ends_with("/rtc/rtc/validate") => {
+                "Remove /rtc from the URL. The SDKs add it."
+            }
+            404 if path != "/rtc/validate" => {
+                "Let the proxy remove the URL's path before it passes a request on."
+            }
+            _ => {
+                "No node has answered. Use the HTTP port, 7880 by default, and let a proxy pass /rtc and every path below it."
+            }
         };
         Err(Outcome::failed(
             format!("GET {path}: {}", describe(status, &body)),
@@ -126,7 +140,6 @@ impl Doctor {
             Some(Refused { status, body }) => {
                 let remedy = match status.as_u16() {
                     401 => "Give every node the same `keys`.",
-                    _ if body.contains("room is full") => "Set room.max_participants to 2 or more.",
                     500.. => UNAVAILABLE,
                     _ => "Let the proxy pass the Upgrade and Connection headers, over HTTP/1.1.",
                 };
@@ -242,7 +255,7 @@ pub(super) fn certificate_remedy(error: &anyhow::Error, name: &str) -> Option<St
     Some(match error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref()? {
         TlsError::InvalidCertificate(NotValidForNameContext { .. }) | TlsError::AlertReceived(AlertDescription::UnrecognisedName) => format!("Install a certificate for {name}."),
         TlsError::InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. }) => "Renew the certificate, or correct this host's clock.".to_owned(),
-        TlsError::InvalidCertificate(_) => "Serve the full chain of a public authority. For a private one, set SSL_CERT_FILE here.".to_owned(),
+        TlsError::InvalidCertificate(_) => "Serve the full chain of a public authority. For a private one, set SSL_CERT_FILE to its readable PEM file.".to_owned(),
         _ => return None,
     })
 }

@@ -117,6 +117,7 @@ impl Router {
             at: now,
         });
         stream.reception.sender_reported(now, info.ntp);
+        stream.reception.compare_count(info.packets);
         for outbound in &mut self.tracks[key].outbound {
             outbound.status_at = now;
         }

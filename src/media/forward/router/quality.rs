@@ -31,6 +31,7 @@ impl Router {
             let mut loss = 0;
             let mut video_loss = 0;
             let mut rtt = None;
+            let mut latest_rtt = None;
             for section in &peer.sections {
                 let track = self
                     .by_sid
@@ -46,11 +47,12 @@ impl Router {
                     .observe(loss_points(section.kind, has_red, reports.fraction_lost()));
                 loss = loss.max(reports.fraction_lost());
                 rtt = rtt.max(reports.rtt());
+                latest_rtt = latest_rtt.into_iter().chain(reports.latest_rtt).min();
                 if section.kind == Kind::Video {
                     video_loss = video_loss.max(reports.fraction_lost());
                 }
             }
-            peer.reported_rtt = rtt.or(peer.reported_rtt);
+            peer.reported_rtt = latest_rtt.or(peer.reported_rtt);
             peer.has_reports = rtt.is_some();
             if let Some(estimator) = &mut peer.estimator {
                 estimator.handle_loss(now, video_loss);

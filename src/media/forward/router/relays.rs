@@ -379,7 +379,7 @@ impl Router {
             return;
         }
         if track.source != TrackSource::Relay(node) {
-            self.samples.add_source(track, &self.peers, true);
+            self.samples.add_source(now, track, &self.peers, true);
         }
         track.set_source(now, TrackSource::Relay(node), info.kind, REORDER_RELAY);
         if epoch.0 > track.reference.epoch {

@@ -11,7 +11,7 @@ use super::Router;
 use super::quality::stopped_layers;
 use crate::bwe::allocator::ALL_FRAMES;
 use crate::forward::peer::Peer;
-use crate::forward::select::{LAYERS_MAX, better, choose};
+use crate::forward::select::{LAYERS_MAX, choose};
 use crate::forward::subscription::{NO_LAYER, Subscription};
 use crate::forward::track::{Track, quality_of};
 use crate::id::PeerId;
@@ -23,6 +23,10 @@ use crate::stats::{Counts, Hop, HopSample, LayerReason, Measured, TrackSample, T
 /// Maximum numbers of hops, and of tracks of each, whose last samples wait. Further ones are dropped.
 const ENDED_HOPS_MAX: usize = 1 << 15;
 const ENDED_TRACKS_MAX: usize = 256;
+/// A downlink is silent after this many samples without a report of progress. Browsers report on audio every 2.5 to 7.5 s.
+const UNCONFIRMED_SAMPLES_MAX: u8 = 3;
+/// Time for a publisher to connect, or to reach its new home.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The track samples that have not been taken yet.
 #[derive(Default)]
@@ -32,6 +36,7 @@ impl Samples {
     /// Samples the hop on which a track arrives.
     pub(super) fn add_source(
         &mut self,
+        now: Instant,
         track: &mut Track,
         peers: &IdMap<PeerId, Peer>,
         has_ended: bool,
@@ -51,6 +56,10 @@ impl Samples {
                         counts,
                         rtt,
                         jitter,
+                        is_silent: counts.packets == 0
+                            && peers
+                                .get(&peer)
+                                .is_some_and(|peer| lacks_packets(now, track, peer)),
                     },
                 )
             }
@@ -106,6 +115,7 @@ impl Samples {
             counts,
             rtt: reports.latest_rtt,
             jitter,
+            is_silent: subscription.cold.unconfirmed_samples >= UNCONFIRMED_SAMPLES_MAX,
         };
         self.add(
             Hop::Downlink(subscription.peer),
@@ -124,7 +134,7 @@ impl Samples {
         peers: &IdMap<PeerId, Peer>,
         has_ended: bool,
     ) {
-        self.add_source(track, peers, has_ended);
+        self.add_source(now, track, peers, has_ended);
         for index in 0..track.subscriptions.len() {
             self.add_subscription(now, (track, index), peers, has_ended);
         }
@@ -199,6 +209,8 @@ impl Router {
             counts: tracks.iter().map(|one| one.measured.counts).sum(),
             rtt: tracks.iter().filter_map(|one| one.measured.rtt).min(),
             jitter: audio.filter_map(|one| one.measured.jitter).min(),
+            is_silent: tracks.iter().any(|one| one.measured.is_silent)
+                && tracks.iter().all(|one| one.measured.counts.expected == 0),
         };
         let mut sample = HopSample {
             measured,
@@ -208,7 +220,7 @@ impl Router {
         match hop {
             Hop::Uplink(id) => {
                 sample.quality = self.peers.get(&id).map(|peer| peer.quality.current());
-                sample.is_silent = sample.quality == Some(ConnectionQuality::LOST);
+                sample.measured.is_silent |= sample.quality == Some(ConnectionQuality::LOST);
             }
             Hop::Downlink(id) => {
                 let peer = self.peers.get(&id);
@@ -218,15 +230,37 @@ impl Router {
             Hop::Relay(node) => {
                 if let Some(link) = self.links.get(&node) {
                     let counts = &mut sample.measured.counts;
-                    (counts.expected, counts.lost) = link.sampled_loss();
-                    sample.is_silent = counts.packets == 0 && link.has_timed_out(now);
-                    sample.measured.rtt = link.measured_rtt();
-                    sample.measured.jitter = link.jitter;
+                    sample.measured.is_silent = counts.packets == 0 && link.has_timed_out(now);
+                    if !sample.measured.is_silent {
+                        (counts.expected, counts.lost) = link.sampled_loss();
+                        sample.measured.rtt = link.measured_rtt();
+                        sample.measured.jitter = link.jitter;
+                    }
                 }
             }
         }
         sample
     }
+}
+
+/// Whether a track without packets should have had some. A connected publisher may simply have nothing to send.
+fn lacks_packets(now: Instant, track: &Track, peer: &Peer) -> bool {
+    let is_absent = !peer.is_connected || peer.restored_at.is_some() && !peer.quality.was_heard;
+    let is_overdue = track
+        .source_since
+        .is_some_and(|since| now >= since + CONNECT_TIMEOUT);
+    !track.is_muted
+        && is_wanted(track)
+        && (is_absent && is_overdue
+            || track
+                .received_streams()
+                .any(|stream| stream.reception.has_lost_all))
+}
+
+fn is_wanted(track: &Track) -> bool {
+    CodecRole::ALL
+        .into_iter()
+        .any(|role| track.highest_desired_quality(role) != Quality::Off)
 }
 
 fn jitter_of(stream: &Stream, ticks: u32) -> Duration {
@@ -272,13 +306,12 @@ fn received_layer(track: &Track) -> (Quality, LayerReason) {
         (0..track.layers.len()).filter(|index| track.live_layers() & requested & 1 << index != 0);
     let top = flowing.max_by_key(|index| index % LAYERS_MAX);
     let is_local_video = track.inbound.is_none() && track.kind == Kind::Video;
-    let wanted = CodecRole::ALL.map(|role| track.highest_desired_quality(role));
-    let is_wanted = better(wanted[0], wanted[1]) != Quality::Off;
+    let is_primary_wanted = track.reported_quality(CodecRole::Primary) != Quality::Off;
     let reason = match top {
         _ if track.is_muted => return (Quality::Off, LayerReason::Muted),
-        None if is_wanted => LayerReason::Waiting,
+        None if is_wanted(track) => LayerReason::Waiting,
         None => LayerReason::Requested,
-        Some(_) if is_local_video && wanted[0] != Quality::Off && stopped_layers(track) > 0 => {
+        Some(_) if is_local_video && is_primary_wanted && stopped_layers(track) > 0 => {
             LayerReason::Stopped
         }
         Some(top) if has_higher_layer(track, top) => LayerReason::Requested,

@@ -52,7 +52,7 @@ pub(super) struct LossState {
     nacked: u32,
     /// Number of packets sent out of order since `report`.
     pub(super) late: i64,
-    /// Unsent packets that `report` did not miss yet, as a negative number.
+    /// Unsent packets that no report has missed yet, as a negative number. Each report halves the older ones.
     carry: i64,
     report: Option<Report>,
 }
@@ -62,6 +62,7 @@ struct Report {
     block: ReportBlock,
     last_sent: u64,
     packets: u64,
+    copies: u64,
 }
 
 impl Subscription {
@@ -197,14 +198,21 @@ impl Subscription {
     }
 
     /// Returns the losses on the subscriber's link since the report before `block`. Returns `None` for the
-    /// first report, and for one that spans the sequence numbers that a takeover skips.
+    /// first report, for one without progress, and for one that spans the sequence numbers that a takeover skips.
     pub fn record_report(&mut self, block: ReportBlock) -> Option<Losses> {
+        let previous = self.cold.losses.report.as_ref();
+        if previous.is_some_and(|one| {
+            one.block.highest_sequence == block.highest_sequence && one.packets < self.packets
+        }) {
+            return None;
+        }
         let nacked = std::mem::take(&mut self.cold.losses.nacked);
         let late = std::mem::take(&mut self.cold.losses.late);
         let before = self.cold.losses.report.replace(Report {
             block,
             last_sent: self.last_sent,
             packets: self.packets,
+            copies: self.cold.copies,
         })?;
         let expected = u16::try_from(
             block
@@ -220,10 +228,17 @@ impl Subscription {
         let unsent = u32::try_from(numbers.saturating_sub(self.packets - before.packets)).ok()?;
         let sent = u32::from(expected).saturating_sub(unsent);
         let missing = u32::try_from(block.packets_lost - before.block.packets_lost).unwrap_or(0);
-        // A report misses a late packet that is still on its way, and no longer a retransmitted one.
-        let excess = i64::from(missing) - i64::from(unsent);
-        let reported =
-            excess - late + std::mem::replace(&mut self.cold.losses.carry, excess.min(0));
+        let beyond_gaps = self.cold.losses.carry + i64::from(missing) - i64::from(unsent);
+        let has_gaps = unsent > 0 || late > 0 || self.cold.losses.carry < 0;
+        self.cold.losses.carry =
+            beyond_gaps.clamp(self.cold.losses.carry / 2 - i64::from(unsent), 0);
+        let reported = match self.cold.counts.nacks {
+            // A report also misses a late packet that is still on its way.
+            0 => lost_before_copies(beyond_gaps - late, self.cold.copies - before.copies, sent),
+            // NACKs name their packets, so the gaps of earlier hops cannot distort them.
+            _ if has_gaps => 0,
+            _ => missing.into(),
+        };
         self.cold.counts.expected += u64::from(sent);
         self.cold.counts.lost += reported.max(nacked.into()).min(sent.into()) as u64;
         Some(Losses {
@@ -264,4 +279,19 @@ impl Subscription {
         });
         self.cold.losses.spent += len as u64;
     }
+}
+
+/// Estimates the lost first transmissions among `sent` packets, if `missing` remain after `copies`.
+///
+/// With the loss p and the copied share c, the missing share is (1 - c) p + c p².
+fn lost_before_copies(missing: i64, copies: u64, sent: u32) -> i64 {
+    if missing <= 0 || copies == 0 || sent == 0 {
+        return missing;
+    }
+    let sent = f64::from(sent);
+    let copied = (copies as f64 / sent).min(1.0);
+    let single = 1.0 - copied;
+    let loss =
+        ((single * single + 4.0 * copied * missing as f64 / sent).sqrt() - single) / (2.0 * copied);
+    (loss * sent).round() as i64
 }

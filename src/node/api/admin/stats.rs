@@ -172,6 +172,7 @@ const fn symptom(symptom: Option<Symptom>) -> proto::Symptom {
         Some(Symptom::Bandwidth) => proto::Symptom::Bandwidth,
         Some(Symptom::Loss) => proto::Symptom::Loss,
         Some(Symptom::Silence) => proto::Symptom::Silence,
+        Some(Symptom::Stall) => proto::Symptom::Stall,
     }
 }
 

@@ -363,7 +363,7 @@ impl Publisher {
             let info = SenderInfo {
                 ntp: NTP_START + crate::receive::report::to_ntp(elapsed),
                 rtp: self.timestamp(now, index),
-                packets: 1,
+                packets: self.encodings[index].sequence.into(),
                 bytes: 1,
             };
             let ssrc = self.encodings[index].ssrc;

@@ -108,9 +108,50 @@ fn cut_relay_is_silent() {
     for is_silent in [false, true] {
         world.run_ms(3_000);
         assert_eq!(
-            take(&mut world).map(|one| one.is_silent),
+            take(&mut world).map(|one| one.measured.is_silent),
             [false, is_silent, false]
         );
+    }
+}
+
+#[test]
+fn hop_that_passes_only_rtcp_is_silent_and_counts_its_loss_afterwards() {
+    for (peer, hop) in [(1, 0), (2, 2)] {
+        let mut world = voice();
+        world.outages.insert(PeerId(peer));
+        let [.., last] = [(); 4].map(|()| {
+            world.run_ms(5_000);
+            take(&mut world)
+        });
+        assert_eq!(
+            last.map(|one| one.measured.is_silent),
+            [0, 1, 2].map(|one| one == hop)
+        );
+        world.outages.clear();
+        world.run_ms(5_000);
+        let after = take(&mut world)[hop].measured;
+        assert!(!after.is_silent && after.counts.lost > 900, "{after:?}");
+    }
+}
+
+#[test]
+fn publisher_that_never_reaches_its_new_home_is_silent() {
+    let mut world = voice();
+    let (_, publisher) = world.publishers.remove(&PeerId(1)).expect("publishes");
+    world.run_ms(100);
+    let router = &mut world.nodes[0].router;
+    router.remove_peer(world.now, PeerId(1));
+    router.restore(world.now, PeerId(1), Vec::new());
+    router.publish(
+        world.now,
+        PeerId(1),
+        &publisher.info,
+        flotilla_model::id::Epoch(1),
+    );
+    router.peer_connected(world.now, PeerId(1));
+    for is_silent in [false, true] {
+        world.run_ms(3_000);
+        assert_eq!(take(&mut world)[0].measured.is_silent, is_silent);
     }
 }
 
