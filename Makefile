@@ -122,10 +122,10 @@ interop: need-root+go setup build ## test LiveKit's SDKs and browsers against re
 	mkdir -p artifacts
 	$(PYTEST) -v --durations=10 -m 'not long' tests/interop/python
 
-interop-long: need-root+go setup build ## run the slow SDK tests
+interop-long: need-root+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## run the slow SDK tests
 	tests/setup.sh long
 	mkdir -p artifacts
-	$(PYTEST) -v -m long tests/interop/python
+	LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) $(PYTEST) -v -m long tests/interop/python
 
 livekit-suite: need-root livekit-suite-build setup build ## run the 50 integration tests of LiveKit's server (ONLY=pattern)
 	tests/livekit/run.sh $(TARGET)/livekit-suite $(TARGET)/debug/flotilla artifacts/livekit-suite '$(ONLY)'

@@ -6,7 +6,7 @@
 # It needs root, `make setup`, and the programs listed below. It runs in its own namespaces, and installs nothing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-for program in helm kubectl kube-apiserver etcd docker-compose caddy systemd-analyze dpkg-deb shellcheck; do
+for program in helm kubectl kube-apiserver etcd docker-compose caddy systemd-analyze dpkg-deb shellcheck promtool; do
   command -v $program >/dev/null || { echo "error: $program is required" >&2 && exit 1; }
 done
 # Every process that this script starts ends with the PID namespace.
@@ -59,6 +59,35 @@ check_chart() {
   echo "passed: without hostNetwork, the pods meet the restricted Pod Security Standard"
 }
 
+check_monitoring() {
+  local kind runbook=https://wiki.example.org/runbook
+  # These definitions replace those of the Prometheus Operator, and accept any field.
+  for kind in PodMonitor PrometheusRule; do
+    kubectl create --filename - <<END
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: { name: ${kind,,}s.monitoring.coreos.com }
+spec:
+  group: monitoring.coreos.com
+  scope: Namespaced
+  names: { kind: $kind, plural: ${kind,,}s }
+  versions:
+    - { name: v1, served: true, storage: true, schema: { openAPIV3Schema: { type: object, x-kubernetes-preserve-unknown-fields: true } } }
+END
+  done
+  kubectl wait --for condition=established crd --all
+  helm upgrade flotilla deploy/helm --set=monitoring.{podMonitor,alerts,dashboard}.enabled=true \
+    --set "config.prometheus.port=6789,monitoring.labels.release=mine,monitoring.alerts.runbookUrl=$runbook" >/dev/null
+  kubectl get configmap --selector grafana_dashboard=1 --output 'jsonpath={.items[0].data.flotilla\.json}' |
+    diff --ignore-trailing-space - deploy/helm/monitoring/dashboard.json
+  kubectl get prometheusrule --selector release=mine --output 'jsonpath={.items[0].spec}' >"$folder/alerts.json"
+  promtool check rules "$folder/alerts.json"
+  grep -qF "$runbook#a-node-has-died" "$folder/alerts.json"
+  [[ $(kubectl get podmonitor --selector release=mine --output 'jsonpath={..port}') == \
+    "$(kubectl get statefulset flotilla --output 'jsonpath={..ports[?(@.containerPort==6789)].name}')" ]]
+  echo "passed: the chart installs the dashboard, the alerts and a PodMonitor for the metrics port"
+}
+
 check_compose() {
   API_KEY=check API_SECRET=$(openssl rand -hex 24) CLUSTER_SECRET=$(openssl rand -hex 24) HOST_IP=203.0.113.1 \
     docker-compose --file deploy/compose.yaml --profile workers config --format json >"$folder/compose.json"
@@ -72,6 +101,7 @@ shellcheck deploy/check.sh deploy/debian/{build.sh,postinst,prerm,postrm} tests/
 check_compose
 start_kubernetes
 check_chart
+check_monitoring
 jobs -p | xargs kill -KILL
 wait 2>/dev/null
 RENDERED=$folder tests/interop/.venv/bin/python -m pytest -v -p no:cacheprovider --basetemp "$folder/nodes" \

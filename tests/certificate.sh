@@ -4,10 +4,10 @@
 #   tests/certificate.sh FOLDER DNS:name,IP:address,...
 #
 # Writes cert.pem and key.pem. A client trusts them with SSL_CERT_FILE=FOLDER/ca.pem, and Chromium with HOME=FOLDER.
-# A second call renews the certificate and keeps the CA.
+# A second call renews the certificate and keeps the CA. DAYS sets the lifetime, which is 2 by default.
 set -euo pipefail
 cd "$1"
-new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2)
+new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days "${DAYS:-2}")
 if [ ! -f ca.pem ]; then
   "${new[@]}" -subj /CN=test-authority -keyout ca.key -out ca.pem
   mkdir -p .pki/nssdb

@@ -98,10 +98,10 @@ for part in "${@:?name python, sdks, system, long or bench}"; do
   system)
     install_packages chromium:chromium firefox-esr:firefox-esr openssl:openssl certutil:libnss3-tools \
       ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps curl:curl \
-      redis-server:redis-server
+      redis-server:redis-server prometheus:prometheus
     ;;
   long)
-    install_packages nginx:nginx haproxy:haproxy caddy:caddy
+    install_packages nginx:nginx haproxy:haproxy caddy:caddy faketime:faketime turnserver:coturn
     install_python_sdk
     install_s3_server
     ;;

@@ -47,6 +47,24 @@ terminationGracePeriodSeconds: 45
 resources:
   requests: { cpu: 500m, memory: 512Mi }
 
+# See docs/metrics.md. The PodMonitor and the alerts need the Prometheus Operator.
+monitoring:
+  # The labels by which your Prometheus selects PodMonitors and PrometheusRules.
+  labels: {}
+  podMonitor:
+    # It needs `config.prometheus.port`.
+    enabled: false
+    # The PodMonitor's `basicAuth`, if the metrics port has a password.
+    basicAuth: {}
+  alerts:
+    enabled: false
+    # Where your operators read the runbook. The default is its path in the repository.
+    runbookUrl: docs/runbook.md
+  dashboard:
+    enabled: false
+    # Grafana's sidecar loads ConfigMaps with this label.
+    labels: { grafana_dashboard: "1" }
+
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

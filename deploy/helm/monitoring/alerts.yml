@@ -1,0 +1,135 @@
+# Prometheus alert rules. docs/metrics.md describes them, and tests/alerts.yml tests them.
+groups:
+  - name: flotilla
+    rules:
+      - alert: FlotillaNodeDown
+        expr: up{job=~".*flotilla.*"} == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot reach {{ $labels.instance }}."
+          runbook_url: docs/runbook.md#a-node-has-died
+
+      - alert: FlotillaNodeLost
+        expr: max by (job) (flotilla_nodes{state="lost"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A region has lost {{ $value }} of its nodes."
+          runbook_url: docs/runbook.md#a-node-has-died
+
+      - alert: FlotillaNoLeader
+        expr: flotilla_group_state{stat="leader"} == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader, so it accepts no joins."
+          runbook_url: docs/runbook.md#no-leader-or-no-lease
+
+      - alert: FlotillaNoLease
+        expr: flotilla_lease_held == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has no lease, so its clients move to other nodes if they can."
+          runbook_url: docs/runbook.md#no-leader-or-no-lease
+
+      - alert: FlotillaRelayLinkDown
+        expr: flotilla_relay_links_down > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} exchanges no media with {{ $value }} of the other nodes."
+          runbook_url: docs/runbook.md#a-relay-is-down-or-loses-packets
+
+      - alert: FlotillaRelayLoss
+        expr: |
+          rate(flotilla_hop_packets_lost_total{hop="relay"}[5m])
+          / rate(flotilla_hop_packets_total{hop="relay"}[5m]) > 0.02
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The relays into {{ $labels.instance }} lose {{ $value | humanizePercentage }} of their packets."
+          runbook_url: docs/runbook.md#a-relay-is-down-or-loses-packets
+
+      - alert: FlotillaManyBadClientHops
+        expr: |
+          (sum by (job, instance) (rate(flotilla_hop_seconds_total{hop!="relay", symptom!="none"}[5m])) >= 5)
+          / sum by (job, instance) (rate(flotilla_hop_seconds_total{hop!="relay"}[5m])) > 0.3
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the uplinks and downlinks of {{ $labels.instance }} are bad."
+          runbook_url: docs/runbook.md#many-clients-of-a-node-have-bad-hops
+
+      - alert: FlotillaJoinsFail
+        expr: |
+          (sum by (job, instance) (increase(livekit_participant_join_total{state="signal_failed"}[5m])) >= 5)
+          / sum by (job, instance) (increase(livekit_participant_join_total{state=~"signal_failed|signal_connected"}[5m])) > 0.05
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} refuses {{ $value | humanizePercentage }} of the joins with a server error."
+          runbook_url: docs/runbook.md#joins-fail
+
+      - alert: FlotillaClientsDoNotConnect
+        expr: |
+          (sum by (job, instance) (increase(livekit_participant_join_total{state="rtc_failure"}[5m])) >= 5)
+          / sum by (job, instance) (increase(livekit_participant_join_total{state=~"rtc_failure|rtc_success"}[5m])) > 0.2
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the clients that join {{ $labels.instance }} reach no media port."
+          runbook_url: docs/runbook.md#clients-join-but-do-not-connect
+
+      - alert: FlotillaSlowDisk
+        expr: flotilla_fsync_seconds > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A disk write of {{ $labels.instance }} takes {{ $value | humanizeDuration }}."
+          runbook_url: docs/runbook.md#a-disk-is-slow
+
+      - alert: FlotillaMediaThreadBusy
+        expr: avg_over_time(flotilla_shard_load_percent[5m]) > 75
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A media thread of {{ $labels.instance }} works {{ $value | humanize }}% of the time."
+          runbook_url: docs/runbook.md#a-media-thread-is-busy
+
+      - alert: FlotillaWebhookBacklog
+        expr: max by (job) (flotilla_webhook_outbox{stat="oldest_seconds"}) > 300
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A webhook event has waited for {{ $value | humanizeDuration }}."
+          runbook_url: docs/runbook.md#webhooks-are-not-delivered
+
+      - alert: FlotillaPanic
+        expr: increase(flotilla_session_panics_total[15m]) + increase(flotilla_shard_panics_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A session or a media engine of {{ $labels.instance }} has panicked."
+          runbook_url: docs/runbook.md#a-node-reports-a-panic
+
+      - alert: FlotillaRegionSilent
+        expr: max by (job, region) (flotilla_region_state{stat="silent"}) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Another region gets no answer from region {{ $labels.region }}."
+          runbook_url: docs/runbook.md#a-region-is-silent-or-has-no-backup
+
+      - alert: FlotillaRegionWithoutBackup
+        expr: |
+          min by (job, region) (
+            flotilla_region_state{stat="backed_up"}
+            and ignoring (stat) flotilla_region_state{stat="serving"} == 1
+            and on (job, instance) count by (job, instance) (flotilla_region_state{stat="serving"}) > 1
+          ) == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of region {{ $labels.region }} would end its calls."
+          runbook_url: docs/runbook.md#a-region-is-silent-or-has-no-backup

@@ -1,0 +1,171 @@
+# Unit tests of the alert rules: `promtool test rules tests/alerts.yml`.
+# In each test, the alert must fire for the job `flotilla-bad`, and for no other. A value lasts one minute.
+rule_files: [../deploy/helm/monitoring/alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="flotilla-bad"}', values: 0+0x20 }
+      - { series: 'up{job="flotilla-good"}', values: 1x20 }
+      - { series: 'up{job="flotilla-brief"}', values: 1x14 0 1x4 }
+    promql_expr_test:
+      - expr: &firing count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaNodeDown", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_nodes{job="flotilla-bad", state="lost"}', values: 1x20 }
+      - { series: 'flotilla_nodes{job="flotilla-good", state="lost"}', values: 0+0x20 }
+      - { series: 'flotilla_nodes{job="flotilla-brief", state="lost"}', values: 0+0x14 1 0+0x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaNodeLost", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_group_state{job="flotilla-bad", stat="leader"}', values: 0+0x20 }
+      - { series: 'flotilla_group_state{job="flotilla-good", stat="leader"}', values: 2x20 }
+      - { series: 'flotilla_group_state{job="flotilla-brief", stat="leader"}', values: 2x14 0 2x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaNoLeader", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_lease_held{job="flotilla-bad"}', values: 0+0x20 }
+      - { series: 'flotilla_lease_held{job="flotilla-good"}', values: 1x20 }
+      - { series: 'flotilla_lease_held{job="flotilla-brief"}', values: 1x14 0 1x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaNoLease", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_relay_links_down{job="flotilla-bad"}', values: 1x20 }
+      - { series: 'flotilla_relay_links_down{job="flotilla-good"}', values: 0+0x20 }
+      - { series: 'flotilla_relay_links_down{job="flotilla-brief"}', values: 0+0x14 1 0+0x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaRelayLinkDown", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_hop_packets_lost_total{job="flotilla-bad", hop="relay"}', values: 0+30x20 }
+      - { series: 'flotilla_hop_packets_total{job="flotilla-bad", hop="relay"}', values: 0+1000x20 }
+      - { series: 'flotilla_hop_packets_lost_total{job="flotilla-good", hop="relay"}', values: 0+10x20 }
+      - { series: 'flotilla_hop_packets_total{job="flotilla-good", hop="relay"}', values: 0+1000x20 }
+      - { series: 'flotilla_hop_packets_lost_total{job="flotilla-good", hop="uplink"}', values: 0+300x20 }
+      - { series: 'flotilla_hop_packets_total{job="flotilla-good", hop="uplink"}', values: 0+1000x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaRelayLoss", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_hop_seconds_total{job="flotilla-bad", hop="downlink", symptom="loss"}', values: 0+600x20 }
+      - { series: 'flotilla_hop_seconds_total{job="flotilla-bad", hop="downlink", symptom="none"}', values: 0+600x20 }
+      - { series: 'flotilla_hop_seconds_total{job="flotilla-good", hop="downlink", symptom="loss"}', values: 0+600x20 }
+      - { series: 'flotilla_hop_seconds_total{job="flotilla-good", hop="downlink", symptom="none"}', values: 0+6000x20 }
+      - { series: 'flotilla_hop_seconds_total{job="flotilla-quiet", hop="downlink", symptom="loss"}', values: 0+60x20 }
+      - { series: 'flotilla_hop_seconds_total{job="flotilla-quiet", hop="downlink", symptom="none"}', values: 0+0x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaManyBadClientHops", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'livekit_participant_join_total{job="flotilla-bad", state="signal_failed"}', values: 0+10x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-bad", state="signal_connected"}', values: 0+10x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-good", state="signal_failed"}', values: 0+2x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-good", state="signal_connected"}', values: 0+100x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-quiet", state="signal_failed"}', values: 0+0x9 1+0x10 }
+      - { series: 'livekit_participant_join_total{job="flotilla-quiet", state="signal_connected"}', values: 0+0x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaJoinsFail", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'livekit_participant_join_total{job="flotilla-bad", state="rtc_failure"}', values: 0+10x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-bad", state="rtc_success"}', values: 0+10x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-good", state="rtc_failure"}', values: 0+2x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-good", state="rtc_success"}', values: 0+100x20 }
+      - { series: 'livekit_participant_join_total{job="flotilla-quiet", state="rtc_failure"}', values: 0+0x9 1+0x10 }
+      - { series: 'livekit_participant_join_total{job="flotilla-quiet", state="rtc_success"}', values: 0+0x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaClientsDoNotConnect", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_fsync_seconds{job="flotilla-bad"}', values: 0.2x20 }
+      - { series: 'flotilla_fsync_seconds{job="flotilla-good"}', values: 0.01x20 }
+      - { series: 'flotilla_fsync_seconds{job="flotilla-brief"}', values: 0.01x14 0.2 0.01x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaSlowDisk", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_shard_load_percent{job="flotilla-bad"}', values: 90x20 }
+      - { series: 'flotilla_shard_load_percent{job="flotilla-good"}', values: 60x20 }
+      - { series: 'flotilla_shard_load_percent{job="flotilla-brief"}', values: 60x14 90 60x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaMediaThreadBusy", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_webhook_outbox{job="flotilla-bad", stat="oldest_seconds"}', values: 600x20 }
+      - { series: 'flotilla_webhook_outbox{job="flotilla-good", stat="oldest_seconds"}', values: 20x20 }
+      - { series: 'flotilla_webhook_outbox{job="flotilla-brief", stat="oldest_seconds"}', values: 20x14 600 20x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaWebhookBacklog", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_session_panics_total{job="flotilla-bad"}', values: 0+0x20 }
+      - { series: 'flotilla_shard_panics_total{job="flotilla-bad"}', values: 0+0x9 1+0x10 }
+      - { series: 'flotilla_session_panics_total{job="flotilla-good"}', values: 0+0x20 }
+      - { series: 'flotilla_shard_panics_total{job="flotilla-good"}', values: 3+0x9 0+0x10 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaPanic", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_region_state{job="flotilla-bad", region="fra", stat="silent"}', values: 1x20 }
+      - { series: 'flotilla_region_state{job="flotilla-good", region="fra", stat="silent"}', values: 0+0x20 }
+      - { series: 'flotilla_region_state{job="flotilla-brief", region="fra", stat="silent"}', values: 0+0x14 1 0+0x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaRegionSilent", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_region_state{job="flotilla-bad", region="fra", stat="backed_up"}', values: 0+0x20 }
+      - { series: 'flotilla_region_state{job="flotilla-bad", region="fra", stat="serving"}', values: 1x20 }
+      - { series: 'flotilla_region_state{job="flotilla-bad", region="nyc", stat="serving"}', values: 1x20 }
+      - { series: 'flotilla_region_state{job="flotilla-good", region="fra", stat="backed_up"}', values: 1x20 }
+      - { series: 'flotilla_region_state{job="flotilla-good", region="fra", stat="serving"}', values: 1x20 }
+      - { series: 'flotilla_region_state{job="flotilla-good", region="nyc", stat="serving"}', values: 1x20 }
+      - { series: 'flotilla_region_state{job="flotilla-single", region="fra", stat="backed_up"}', values: 0+0x20 }
+      - { series: 'flotilla_region_state{job="flotilla-single", region="fra", stat="serving"}', values: 1x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaRegionWithoutBackup", job="flotilla-bad"}', value: 1 }]
