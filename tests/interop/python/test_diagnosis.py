@@ -61,6 +61,10 @@ def carries(*hops):
     return lambda stats: stats["hops"].keys() == set(hops) and all(current(stats, hop, "bitrate_bps") for hop in hops)
 
 
+def says(text):
+    return lambda stats: stats["diagnosis"].startswith(text)
+
+
 def has_seven_samples(stats):
     return len(stats["hops"].get(DOWNLINK, {}).get("history", [])) >= 7
 
@@ -75,8 +79,8 @@ def video(stats, hop):
 
 
 @contextlib.contextmanager
-def losing(network, name, packets):
-    rule = f"{packets} numgen random mod 100 < {LOSS_PERCENT} drop"
+def losing(network, name, packets, loses_all=False):
+    rule = f"{packets} drop" if loses_all else f"{packets} numgen random mod 100 < {LOSS_PERCENT} drop"
     network.run(name, "nft", f"table inet lossy {{ chain entering {{ type filter hook prerouting priority 0; {rule}; }}; }}")
     try:
         yield
@@ -300,5 +304,38 @@ def test_silent_nodes_are_named_and_the_rest_is_shown_without_a_quorum(own_clust
                     assert stats["hops"].keys() == {RELAY, DOWNLINK}
                     with pytest.raises(AssertionError, match=r"anna.*no node.*\(nodes 1, 3 do not answer\)"):
                         command("anna")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("hop", HOPS, ids=lambda hop: hop.split()[0])
+def test_hop_without_any_media_is_named(networks, room, hop):
+    """A client's RTCP and connectivity checks still pass."""
+    command = command_in(networks, "node1", room)
+
+    async def scenario(inside):
+        async with python_clients(inside, room):
+            await answer(command, "ben", lambda stats: current(stats, DOWNLINK, "loss_percent") is not None)
+            with losing(networks, *HOPS[hop], loses_all=True):
+                await answer(command, "ben", says(f"bad {hop}: no packets"))
+
+    with networks.clients(DIRECT_UDP, has_ipv4=True) as inside:
+        asyncio.run(scenario(inside))
+
+
+@pytest.mark.long
+def test_stalled_node_and_publisher_that_cannot_resume_are_named(own_cluster, room):
+    command = command_on(own_cluster, 2, room)
+
+    async def scenario():
+        async with together(Client(own_cluster.url(1), room, "anna"), Client(own_cluster.url(2), room, "ben")) as (anna, _):
+            await anna.publish_tone(440)
+            await answer(command, "ben", carries(*HOPS))
+            with own_cluster.node(2).frozen():
+                await asyncio.sleep(0.8)
+            await answer(command, "ben", says("bad node 2: stalls"))
+            own_cluster.node(1).kill()
+            await answer(command, "ben", lambda stats: re.match("bad uplink from anna to node [23]: no packets", stats["diagnosis"]))
 
     asyncio.run(scenario())

@@ -200,7 +200,7 @@ def test_wrong_clock_and_dead_node_are_named(own_cluster, monkeypatch):
     node = own_cluster.node(3)
     arguments = own_cluster.url(1), "--token", ADMIN_TOKEN, "--address"
     node.stop()
-    doctor([], *arguments, own_cluster.node(1).admin_address, failures={"node 3": "does not answer.*Start it"})
+    doctor([], *arguments, own_cluster.node(1).admin_address, failures={"node 3": "does not answer.*cluster port"})
     with monkeypatch.context() as patch:
         patch.setenv("LD_PRELOAD", subprocess.check_output(["faketime", "-m", "now", "printenv", "LD_PRELOAD"], text=True).strip())
         patch.setenv("FAKETIME", "+5")
