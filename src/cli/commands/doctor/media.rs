@@ -86,7 +86,7 @@ enum Path {
 /// Why a call has failed.
 enum Failure {
     /// The join or the probe has found the cause.
-    Known(Outcome),
+    Explained(Outcome),
     /// The path answers, but the call timed out.
     Timeout(Outcome),
 }
@@ -125,7 +125,7 @@ impl Doctor {
         if let Err(Failure::Timeout(_)) = result {
             result = self.attempt(path).await;
         }
-        result.unwrap_or_else(|(Failure::Known(outcome) | Failure::Timeout(outcome))| outcome)
+        result.unwrap_or_else(|(Failure::Explained(outcome) | Failure::Timeout(outcome))| outcome)
     }
 
     async fn attempt(&self, path: Path) -> Result<Outcome, Failure> {
@@ -143,14 +143,14 @@ impl Doctor {
 
     /// Returns a client that has only this path, and the address that it uses.
     async fn connect(&self, path: Path, publishes: bool) -> Result<(Client, String), Failure> {
-        let (joined, mut options, offered) = self.open().await.map_err(Failure::Known)?;
+        let (joined, mut options, offered) = self.open().await.map_err(Failure::Explained)?;
         options.timeout = MEDIA_TIMEOUT;
         options.publishes = publishes;
         let through = match route(path, &offered, &mut options).await {
             Ok(through) => through,
             Err(failure) => {
                 joined.leave().await;
-                return Err(Failure::Known(failure));
+                return Err(Failure::Explained(failure));
             }
         };
         match Client::establish(joined, options).await {
