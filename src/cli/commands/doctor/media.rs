@@ -163,10 +163,15 @@ impl Doctor {
     }
 }
 
+const NO_MEDIA: &str = "Check for loss, that packets of 1,250 bytes pass, that the nodes reach each other's UDP ports, and that Opus is enabled.";
+
 fn assess(arrived: anyhow::Result<usize>, through: &str) -> Result<Outcome, Failure> {
     let count = arrived.map_err(|error| {
-let remedy = "Check for loss, that packets of 1,250 bytes pass, that the nodes reach each other's UDP ports, and that Opus is enabled.";
-Failure::Timeout(Outcome::failed(format!("connected through {through}, but {error:#}"), remedy)) })?;
+        Failure::Timeout(Outcome::failed(
+            format!("connected through {through}, but {error:#}"),
+            NO_MEDIA,
+        ))
+    })?;
     let detail = format!("{count} of {PACKETS} packets arrived through {through}");
     if count + MISSING_MAX < PACKETS {
         let remedy =

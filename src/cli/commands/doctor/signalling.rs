@@ -249,13 +249,26 @@ async fn secure(server: Server, stream: TcpStream) -> Step<Box<dyn Duplex>> {
     Ok((Box::new(stream), outcome))
 }
 
+const UNTRUSTED: &str = "Serve the full chain of a public authority. For a private one, set SSL_CERT_FILE to its readable PEM file.";
+
 /// Returns what to do if a TLS handshake with `name` has failed for its certificate.
 pub(super) fn certificate_remedy(error: &anyhow::Error, name: &str) -> Option<String> {
     use CertificateError::{ExpiredContext, NotValidForNameContext, NotValidYetContext};
-    Some(match error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref()? {
-        TlsError::InvalidCertificate(NotValidForNameContext { .. }) | TlsError::AlertReceived(AlertDescription::UnrecognisedName) => format!("Install a certificate for {name}."),
-        TlsError::InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. }) => "Renew the certificate, or correct this host's clock.".to_owned(),
-        TlsError::InvalidCertificate(_) => "Serve the full chain of a public authority. For a private one, set SSL_CERT_FILE to its readable PEM file.".to_owned(),
-        _ => return None,
-    })
+    Some(
+        match error
+            .downcast_ref::<std::io::Error>()?
+            .get_ref()?
+            .downcast_ref()?
+        {
+            TlsError::InvalidCertificate(NotValidForNameContext { .. })
+            | TlsError::AlertReceived(AlertDescription::UnrecognisedName) => {
+                format!("Install a certificate for {name}.")
+            }
+            TlsError::InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. }) => {
+                "Renew the certificate, or correct this host's clock.".to_owned()
+            }
+            TlsError::InvalidCertificate(_) => UNTRUSTED.to_owned(),
+            _ => return None,
+        },
+    )
 }
