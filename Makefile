@@ -106,7 +106,7 @@ turmoil: need-rust ## run real Raft and storage on a simulated network (SEEDS=10
 fuzz: ## run the fuzz targets (MINUTES=30 each, TARGETS="session store")
 	tests/fuzz/run.sh $(or $(MINUTES),30) $(TARGETS)
 
-page: $(PAGE) ## build the web page
+page: $(PAGE) ## build the console and the demo page
 
 ## Parts and longer runs with root or system packages
 
@@ -251,6 +251,6 @@ livekit-suite-build: need-go
 program: page
 	cargo build --package flotilla-cli --bin flotilla
 
-$(PAGE): $(shell find src/console/src -type f) src/console/index.html src/console/package-lock.json
+$(PAGE): $(shell find src/console/src -type f) $(wildcard src/console/*.html src/console/*.js* src/console/*.yaml) src/node/proto/admin.proto
 	@tests/require.sh node
 	cd src/console && npm ci --silent && npm run --silent build

@@ -3,6 +3,7 @@
 FROM node:22-bookworm-slim AS page
 WORKDIR /source/src/console
 COPY src/console .
+COPY src/node/proto/admin.proto ../node/proto/
 RUN npm ci && npm run build
 
 FROM rust:1.95-bookworm AS program

@@ -38,7 +38,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run one development node on loopback, with key `devkey` and secret `secret`.
+    /// Run one development node for this machine, with key `devkey` and secret `secret`.
     Dev(dev::DevArgs),
     /// Run a local three-node cluster with a demo page.
     Demo(demo::DemoArgs),

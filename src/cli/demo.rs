@@ -281,8 +281,9 @@ fn announce(args: &DemoArgs, ports: &Ports) {
         ),
     };
     let mut text = format!(
-        "\n{up}. Open this in a browser:\n\n    http://127.0.0.1:{port}/demo/\n\nSDKs connect to ws://127.0.0.1:{port} (key {DEV_KEY}, secret {DEV_SECRET}); with a choice of node:\n",
+        "\n{up}. Open this in a browser:\n\n    http://127.0.0.1:{port}/demo/\n\nThe console is at http://127.0.0.1:{console}/, and on every other admin port.\nSDKs connect to ws://127.0.0.1:{port} (key {DEV_KEY}, secret {DEV_SECRET}); with a choice of node:\n",
         port = args.port,
+        console = ports.admin(0)
     );
     for index in 0..args.nodes() {
         text.push_str(&format!(

@@ -744,7 +744,7 @@ const KEYS: &[Key] = &[
         "admin.bind",
         "address:port",
         "127.0.0.1:7891",
-        "Where the admin gRPC listens.",
+        "Where the admin gRPC service and the console listen.",
     ),
     node(
         "admin.advertise",

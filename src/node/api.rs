@@ -44,6 +44,7 @@ mod holders;
 mod inflate;
 pub mod listeners;
 mod metrics;
+mod pages;
 mod placement;
 mod regions;
 mod rtc;

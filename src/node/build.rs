@@ -1,4 +1,4 @@
-//! Compiles the node's `.proto` files without `protoc`, and embeds the built demo page.
+//! Compiles the node's `.proto` files without `protoc`, and embeds the built console and demo page.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

@@ -30,7 +30,7 @@ impl Cipher {
     }
 
     /// Decrypts a message. Returns `None` for an unknown key or modified bytes.
-    pub(crate) fn open<T: Message + Default>(&self, sealed: &Sealed) -> Option<T> {
+    pub fn open<T: Message + Default>(&self, sealed: &Sealed) -> Option<T> {
         T::decode(&decrypt(&self.0, sealed)?[..]).ok()
     }
 

@@ -54,9 +54,14 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<()> {
         "(as configured)"
     };
     print(&format!(
-        "Development node\n  URL         ws://127.0.0.1:{port}\n  API key     {}\n  API secret  {secret}\n  demo page   http://127.0.0.1:{port}/demo/\n  admin port  {}\n",
+        "Development node\n  URL         ws://127.0.0.1:{port}\n  API key     {}\n  API secret  {secret}\n  demo page   http://127.0.0.1:{port}/demo/\n  console     {scheme}://{admin}/\n  admin port  {admin}\n",
         key.key,
-        config.admin_bind,
+        admin = config.admin_bind,
+        scheme = if config.admin_tls.is_some() {
+            "https"
+        } else {
+            "http"
+        },
         port = config.port,
     ));
     let ended = super::serve(config, BootstrapMode::IfNew, load);

@@ -1,8 +1,8 @@
 //! The gRPC admin service, with which operators inspect and manage a cluster.
 //!
-//! [`serve`] runs the service on its own port, with token authentication, server reflection and the
-//! standard health service. Responses come from the replicated state and include its Raft log
-//! position. Relay statistics come from the shards.
+//! [`serve`] runs the service on its own port, with token authentication, server reflection, the
+//! standard health service and the console. Responses come from the replicated state and include
+//! its Raft log position. Relay statistics come from the shards.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,12 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use axum::Router;
+use axum::middleware::from_fn_with_state;
 use flotilla_media::stats::Stats;
 use flotilla_model::id::NodeId;
 use flotilla_net::tcp::Port;
 use flotilla_raft::{Group, Role};
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
+use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 use tonic_health::ServingStatus;
@@ -28,10 +31,12 @@ use self::service::AdminService;
 use crate::audience::Audience;
 use crate::hub::Hub;
 use crate::mesh::Mesh;
+use crate::regions::Remote;
 use crate::shard::RelayHealth;
 use crate::stats::Stats as CallStats;
 use crate::takeover::history::History;
 
+mod activity;
 mod auth;
 mod change;
 mod convert;
@@ -39,17 +44,22 @@ mod error;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 mod page;
+mod peers;
 mod read;
 mod regions;
 mod relay_stats;
 mod service;
 mod stats;
 mod stream;
+mod takeovers;
 #[cfg(test)]
 mod tests;
+mod viewers;
+mod web;
 mod webhooks;
 
 pub use error::Starting;
+pub use peers::routes_for_peers;
 
 #[cfg(feature = "fuzzing")]
 pub use page::check_page;
@@ -62,6 +72,9 @@ pub mod proto {
 
 /// The compiled descriptors of `proto/admin.proto`, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/admin.bin"));
+
+/// The route of all methods of the admin service.
+pub const METHODS_PATH: &str = "/flotilla.admin.v1.Admin/{method}";
 
 /// Maximum request size in bytes. The longest fields are room names and page tokens.
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
@@ -111,6 +124,8 @@ pub struct AdminContext {
     pub backup_source: crate::backup::Source,
     /// Seals the stream keys in a backup.
     pub secrets: crate::secret::Secrets,
+    /// Opens the settings of ingresses.
+    pub cipher: flotilla_signal::seal::Cipher,
 }
 
 /// Authentication settings of the admin port.
@@ -165,7 +180,7 @@ pub fn check(address: std::net::SocketAddr, access: AdminAccess) -> Result<(), A
     server(access.tls).map(drop)
 }
 
-/// Answers every call with `UNAVAILABLE` and the node's `activity`, until `stopped` resolves.
+/// Serves the console, and answers every call with `UNAVAILABLE` and the node's `activity`, until `stopped` resolves.
 ///
 /// # Errors
 /// As [`serve`].
@@ -179,7 +194,14 @@ pub async fn serve_while_starting(
         let reason = format!("{}: {}", super::health::STARTING, *activity.borrow());
         tonic::Status::from(Starting(reason)).into_http::<axum::body::Body>()
     };
-    let routes = axum::Router::new().fallback(respond);
+    let unavailable = async || {
+        tonic::Status::unavailable(super::health::STARTING).into_http::<axum::body::Body>()
+    };
+    let routes = web::routes(
+        &access,
+        Router::new().fallback(respond),
+        Router::new().fallback(unavailable),
+    );
     let serving = server(access.tls)?.add_routes(routes.into());
     Ok(serving
         .serve_with_incoming_shutdown(port.into_incoming(), stopped)
@@ -205,17 +227,18 @@ pub async fn serve(
     let group = context.group.clone();
     // Set the health status before the first call arrives.
     set_health(&health, status(&group)).await;
-    let admin = AdminServer::new(AdminService::new(context, stopping))
-        .max_decoding_message_size(REQUEST_BYTES_MAX);
+    let remote = Remote::new(group.clone(), context.mesh.clone());
+    let admin = methods(context, stopping).layer(from_fn_with_state(remote, peers::forward));
     let v1 = reflection().build_v1()?;
     let v1alpha = reflection().build_v1alpha()?;
     let incoming = port.into_incoming();
     let (begin_stop, begun) = oneshot::channel::<()>();
-    let serving = server(access.tls)?
-        .add_service(InterceptedService::new(admin, auth.clone()))
+    let other = Routes::new(health_service)
         .add_service(InterceptedService::new(v1, auth.clone()))
-        .add_service(InterceptedService::new(v1alpha, auth))
-        .add_service(health_service)
+        .add_service(InterceptedService::new(v1alpha, auth));
+    let routes = web::routes(&access, admin, other.into_axum_router());
+    let serving = server(access.tls)?
+        .add_routes(routes.into())
         .serve_with_incoming_shutdown(incoming, async {
             let _ = begun.await;
         });
@@ -233,6 +256,12 @@ pub async fn serve(
     }
 }
 
+fn methods(context: AdminContext, stopping: watch::Receiver<bool>) -> Router {
+    let service = AdminServer::new(AdminService::new(context, stopping))
+        .max_decoding_message_size(REQUEST_BYTES_MAX);
+    Router::new().fallback_service(service)
+}
+
 fn check_access(address: std::net::SocketAddr, access: &AdminAccess) -> Result<(), AdminError> {
     let certified = access
         .tls
@@ -246,6 +275,7 @@ fn check_access(address: std::net::SocketAddr, access: &AdminAccess) -> Result<(
 
 fn server(tls: Option<AdminTls>) -> Result<Server, AdminError> {
     let mut server = Server::builder()
+        .accept_http1(true)
         .timeout(RPC_TIMEOUT)
         .concurrency_limit_per_connection(RPCS_PER_CONNECTION_MAX)
         .max_concurrent_streams(RPCS_PER_CONNECTION_MAX as u32)

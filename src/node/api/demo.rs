@@ -1,11 +1,12 @@
 //! The embedded demo page and its API: tokens, cluster state and, in demo mode, killing a node. The
 //! API is unauthenticated, so it needs `demo.enabled`.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::{get, post};
@@ -17,15 +18,11 @@ use flotilla_signal::token::{self, Claims, VideoGrant};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Shared, text};
+use super::{Shared, header_text, pages, text};
 use crate::clock::wall_clock_ms;
 use crate::takeover::history::TakeoverRecord;
 
 mod origin;
-
-mod files {
-    include!(concat!(env!("OUT_DIR"), "/page.rs"));
-}
 
 /// Lifetime of the access tokens issued to the demo page.
 const TOKEN_TTL: Duration = Duration::from_secs(6 * 3600);
@@ -33,8 +30,6 @@ const TOKEN_TTL: Duration = Duration::from_secs(6 * 3600);
 const LIVENESS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of recent takeovers sent to the page.
 const TAKEOVERS_LISTED_MAX: usize = 50;
-const NOT_BUILT: &str = "<!doctype html><title>Flotilla</title><p>The demo page is not part of this binary. \
-    Build it with <code>make page</code> (npm is needed), then build the binary again.";
 
 /// Returns the demo routes, or an empty router unless `demo.enabled` is set.
 pub(super) fn routes(shared: &Arc<Shared>) -> Router<Arc<Shared>> {
@@ -51,49 +46,35 @@ pub(super) fn routes(shared: &Arc<Shared>) -> Router<Arc<Shared>> {
     };
     Router::new()
         .route("/demo", get(async || Redirect::permanent("/demo/")))
-        .route("/demo/", get(async || page("index.html")))
+        .route("/demo/", get(async || pages::file("index.html")))
+        .route("/demo/console", get(console))
         .route(
-            "/demo/{*path}",
-            get(async |Path(path): Path<String>| page(&path)),
+            "/demo/assets/{name}",
+            get(async |Path(name): Path<String>| pages::file(&format!("assets/{name}"))),
         )
         .merge(api.layer(from_fn_with_state(shared.clone(), origin::check)))
 }
 
-fn page(path: &str) -> Response {
-    match files::FILES.iter().find(|(name, _)| *name == path) {
-        Some((name, bytes)) => (
-            [
-                (
-                    header::CONTENT_TYPE,
-                    HeaderValue::from_static(content_type(name)),
-                ),
-                (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")),
-            ],
-            *bytes,
-        )
-            .into_response(),
-        None if path == "index.html" => (
-            [(header::CONTENT_TYPE, "text/html; charset=utf-8")],
-            NOT_BUILT,
-        )
-            .into_response(),
-        None => StatusCode::NOT_FOUND.into_response(),
+/// Redirects to the console on this node's admin port.
+async fn console(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Redirect {
+    let config = &shared.config;
+    let scheme = if config.admin_tls.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let state = shared.group.state();
+    let mut address = state.node(shared.node).map_or_else(
+        || config.admin_bind.to_string(),
+        |node| node.admin_address.clone(),
+    );
+    if let Ok(bound) = address.parse::<SocketAddr>()
+        && bound.ip().is_unspecified()
+        && let Some(host) = header_text(&headers, header::HOST).and_then(pages::host_of)
+    {
+        address = format!("{host}:{}", bound.port());
     }
-}
-
-fn content_type(name: &str) -> &'static str {
-    match name.rsplit('.').next().unwrap_or_default() {
-        "html" => "text/html; charset=utf-8",
-        "js" | "mjs" => "text/javascript; charset=utf-8",
-        "css" => "text/css; charset=utf-8",
-        "svg" => "image/svg+xml",
-        "png" => "image/png",
-        "ico" => "image/x-icon",
-        "json" | "map" => "application/json",
-        "wasm" => "application/wasm",
-        "woff2" => "font/woff2",
-        _ => "application/octet-stream",
-    }
+    Redirect::temporary(&format!("{scheme}://{address}/"))
 }
 
 #[derive(Deserialize)]

@@ -16,7 +16,7 @@ use crate::clock::wait_until;
 use crate::proposal::can_change;
 
 /// The beginning of the reason that a node gives until its start has finished.
-pub(super) const STARTING: &str = "this node is starting";
+pub(crate) const STARTING: &str = "this node is starting";
 /// The reason of a node that the leader has removed, until it restarts.
 pub(super) const REMOVED: &str =
     "this node was removed from the cluster, and joins again as a learner unless you stop it";

@@ -142,7 +142,6 @@ impl Audience {
             .state()
             .node(self.node)
             .map(|own| own.region.clone());
-        let hub = self.hub.clone();
         let room = RoomName(request.room);
         let convert = move |viewers: &[Arc<Participant>]| {
             let region = own.as_ref().map_or("", |own| own.as_str());
@@ -152,7 +151,7 @@ impl Audience {
                 .collect()
         };
         if !request.identities.is_empty() || !request.sids.is_empty() {
-            let named = hub.with_rooms(|rooms, _| {
+            let named = self.hub.with_rooms(|rooms, _| {
                 let identities = request.identities.into_iter().map(Identity);
                 let by_identity = identities.filter_map(|one| Some(rooms.viewer(&room, &one)?.0));
                 let sids = request.sids.into_iter().map(ParticipantSid);
@@ -162,13 +161,22 @@ impl Audience {
             let parts: Vec<_> = named.chunks(PART_VIEWERS).map(convert).collect();
             return stream::iter(parts).boxed();
         }
-        let mut after = ParticipantSid(String::new());
-        let parts = std::iter::from_fn(move || {
+        let parts = self.local_parts(room, ParticipantSid(String::new()));
+        stream::iter(parts.map(move |part| convert(&part))).boxed()
+    }
+
+    /// Returns this node's viewers with a sid above `after`, in the order of their sids. Each part locks the hub once.
+    pub fn local_parts(
+        &self,
+        room: RoomName,
+        mut after: ParticipantSid,
+    ) -> impl Iterator<Item = Vec<Arc<Participant>>> + use<> {
+        let hub = self.hub.clone();
+        std::iter::from_fn(move || {
             let part = hub.with_rooms(|rooms, _| rooms.viewers_after(&room, &after, PART_VIEWERS));
             after = part.last()?.sid.clone();
-            Some(convert(&part))
-        });
-        stream::iter(parts).boxed()
+            Some(part)
+        })
     }
 
     /// Applies a command of the server API to the viewer that it names, on whichever node. Returns

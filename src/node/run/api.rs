@@ -156,6 +156,7 @@ pub(super) fn serve_admin(
         takeovers: member.takeover.history.clone(),
         is_starting: start.is_starting.clone(),
         relay_health: shards.relay_health().clone(),
+        cipher: member.cipher.clone(),
         secrets: member.secrets.clone(),
         backup_source: crate::backup::Source {
             cluster_name: start.config.cluster.name.clone(),
@@ -163,6 +164,9 @@ pub(super) fn serve_admin(
             sealed_certificate: member.sealed_certificate.clone(),
         },
     };
+    member
+        .admin_routes
+        .set(admin::routes_for_peers(context.clone()));
     let access = admin_access(&start.config)?;
     let (stop, stopped) = oneshot::channel::<()>();
     tasks.spawn(async move {

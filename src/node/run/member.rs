@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::from_fn;
+use axum::routing::{MethodRouter, any};
 use flotilla_config::ClusterConfig;
 use flotilla_control::autopilot::{Autopilot, AutopilotConfig};
 use flotilla_media::peer::dtls::Certificate;
@@ -28,6 +29,8 @@ use super::membership::Membership;
 use super::starting::LateRoutes;
 use super::{BootstrapMode, Restart, Start, Tasks, channels, halted, start_group};
 use crate::api::Forwarding;
+use crate::api::admin::METHODS_PATH;
+use crate::api::health::STARTING;
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
 use crate::bus::Bus;
@@ -63,6 +66,8 @@ pub(super) struct Member {
     pub(super) audience: Audience,
     pub(super) paths: PathService,
     pub(super) stats: Stats,
+    /// The admin service on the cluster port. Unset until the shards run.
+    pub(super) admin_routes: LateRoutes,
     pub(super) forwarding: Forwarding,
     pub(super) local_health: LocalHealth,
     pub(super) secrets: Secrets,
@@ -195,7 +200,11 @@ impl Member {
         );
         let bus = Bus::new(config, remote.clone(), metrics.clone())?;
         let stats = Stats::new(group.clone(), mesh.clone());
-        routes.set(cluster_routes(remote, bus.clone(), stats.clone(), services));
+        let admin_routes = LateRoutes::new();
+        let admin = once_set(admin_routes.clone(), STARTING);
+        routes.set(
+            cluster_routes(remote, bus.clone(), stats.clone(), services).route(METHODS_PATH, admin),
+        );
         start.set_activity("it joins the Raft group");
         tokio::select! {
             joined = member.join(&joined) => joined?,
@@ -224,6 +233,7 @@ impl Member {
             paths,
             forwarding,
             stats,
+            admin_routes,
             local_health,
             cipher,
             bus,
@@ -286,6 +296,14 @@ fn cluster_routes(
     routes.into_axum_router()
 }
 
+/// Passes gRPC calls to `late`, and answers them with `reason` while it has no routes.
+fn once_set(late: LateRoutes, reason: &'static str) -> MethodRouter {
+    any(async move |request: Request| {
+        let response = late.call(request, Duration::ZERO).await;
+        response.unwrap_or_else(|| Status::unavailable(reason).into_http())
+    })
+}
+
 /// Serves `discovery` at once, and the other services once `late` has them.
 fn serve_cluster_port(
     tasks: &mut Tasks,
@@ -295,14 +313,11 @@ fn serve_cluster_port(
     late: LateRoutes,
 ) -> oneshot::Sender<()> {
     let (stop, stopped) = oneshot::channel::<()>();
-    let others = async move |request: Request| {
-        let response = late.call(request, Duration::ZERO).await;
-        response.unwrap_or_else(|| Status::unavailable("the node is in no cluster yet").into_http())
-    };
+    let others = once_set(late, "the node is in no cluster yet");
     let routes = Routes::new(DiscoveryServer::new(discovery));
     let routes = routes
         .into_axum_router()
-        .fallback(others)
+        .fallback_service(others)
         .layer(from_fn(admit_callers));
     let channels = channels.clone();
     tasks.spawn(async move {

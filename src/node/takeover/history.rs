@@ -12,7 +12,7 @@ use flotilla_control::takeover::{Mode, Trigger, choose_mode};
 use flotilla_model::State;
 use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::event::{Event, RoomEvent};
-use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName, UnixMillis};
+use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
 use tracing::info;
 
@@ -77,6 +77,8 @@ pub struct TakeoverRecord {
     pub room: RoomName,
     /// The participant's sid.
     pub sid: ParticipantSid,
+    /// The participant's identity.
+    pub identity: Identity,
     /// The cause of the takeover.
     pub cause: Cause,
     /// Previous home.
@@ -223,6 +225,7 @@ impl History {
                 number: 0,
                 room: room.clone(),
                 sid: moved.sid.clone(),
+                identity: moved.identity.clone(),
                 cause,
                 from,
                 to: moved.home,
@@ -337,6 +340,7 @@ mod tests {
 
     fn takeover(sid: &str, epoch: u64) -> TakeoverRecord {
         TakeoverRecord {
+            identity: "a".into(),
             number: 0,
             room: "r".into(),
             sid: sid.into(),

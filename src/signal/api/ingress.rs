@@ -273,11 +273,20 @@ fn current_info(
     if !info.enable_transcoding() {
         info.url = or(&info.url, &format!("{public_url}/w"));
     }
-    info.state = Some(match context.state.publisher_of(ingress) {
-        Some((room, publisher)) if !publisher.has_signalling() => state_of(&room.sid, publisher),
-        _ => stream::state(context, &info),
-    });
+    info.state = Some(stream_state(context.state, ingress, &info));
     Ok(info)
+}
+
+/// Returns the state of an ingress's stream, as this region knows it. `info` is the opened [`Ingress::sealed`].
+pub fn stream_state(
+    state: &State,
+    ingress: &Ingress,
+    info: &proto::IngressInfo,
+) -> proto::IngressState {
+    match state.publisher_of(ingress) {
+        Some((room, publisher)) if !publisher.has_signalling() => state_of(&room.sid, publisher),
+        _ => stream::state(state, info),
+    }
 }
 
 /// Returns an ingress, and its description without a state.

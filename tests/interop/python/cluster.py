@@ -119,7 +119,7 @@ class Node:
                 "seeds": seeds,
                 **settings.get("cluster", {}),
             },
-            "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
+            "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN, **settings.get("admin", {})},
             # Tests must not depend on the machine's load.
             "limit": {"shard_load_percent": 0, "commit_delay": "0s", **settings.get("limit", {})},
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},

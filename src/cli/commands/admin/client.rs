@@ -560,6 +560,7 @@ fn connect(address: &str, tls: &TlsFiles) -> anyhow::Result<AdminClient<Channel>
 #[expect(clippy::unnecessary_wraps, reason = "the field is optional")]
 fn page(token: String) -> Option<proto::Page> {
     Some(proto::Page {
+        search: String::new(),
         size: PAGE_SIZE,
         token,
     })

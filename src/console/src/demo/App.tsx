@@ -32,6 +32,9 @@ export function App() {
       <header>
         <h1>Flotilla</h1>
         <p className="soft">A LiveKit-compatible SFU cluster</p>
+        <a href="console" target="_blank">
+          Open the console
+        </a>
       </header>
       <Guide demo={demo} />
       {demo.error && <p role="alert">{demo.error}</p>}

@@ -235,6 +235,28 @@ impl AdminService {
         })
     }
 
+    pub(super) async fn mute(
+        &self,
+        request: &proto::MuteTrackRequest,
+    ) -> Result<proto::MuteTrackResponse, Status> {
+        let command = Command::SetTrackMuted {
+            room: required("room", &request.room)?.into(),
+            identity: required("identity", &request.identity)?.into(),
+            track: required("track", &request.track)?.into(),
+            muted: true,
+        };
+        let reply = self.execute(command).await?;
+        info!(
+            room = request.room,
+            track = request.track,
+            "track muted by an operator"
+        );
+        Ok(proto::MuteTrackResponse {
+            position: self.position_now(),
+            room_version: reply.version.0,
+        })
+    }
+
     /// Returns the start of the next second, because token timestamps are whole seconds.
     fn next_second(&self) -> UnixMillis {
         let seconds = self.context.group.time().0 / 1000;

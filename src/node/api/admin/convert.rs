@@ -23,6 +23,7 @@ pub(super) fn takeover(takeover: &TakeoverRecord) -> proto::Takeover {
         number: takeover.number,
         room: takeover.room.to_string(),
         sid: takeover.sid.to_string(),
+        identity: takeover.identity.to_string(),
         cause: takeover.cause.name().to_owned(),
         from: takeover.from.0,
         to: takeover.to.0,
@@ -71,6 +72,7 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
         version: node.formats.label(&node.version),
         participants,
         rooms,
+        unreachable: false,
     }
 }
 
@@ -378,6 +380,6 @@ fn leave_reason(reason: LeaveReason) -> proto::LeaveReason {
 }
 
 /// Converts a count to `u32`, saturating on overflow.
-fn count(count: usize) -> u32 {
+pub(super) fn count(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

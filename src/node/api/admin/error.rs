@@ -5,6 +5,13 @@ use flotilla_raft::{ChangeError, FeedError, Lagged, ProposeError, ReadError};
 use tonic::{Code, Status};
 
 use crate::executor::ExecuteError;
+use crate::mesh::Unreachable;
+
+impl From<Unreachable> for Status {
+    fn from(error: Unreachable) -> Self {
+        Self::unavailable(error.to_string())
+    }
+}
 
 impl From<ExecuteError> for Status {
     fn from(error: ExecuteError) -> Self {

@@ -85,6 +85,7 @@ impl Port {
             is_starting: Default::default(),
             backup_source: Default::default(),
             secrets: "secret".into(),
+            cipher: crate::secret::Secrets::from("secret").credentials(None),
             relay_health: Default::default(),
             stats: crate::stats::Stats::new(group.clone(), mesh.clone()),
             mesh,

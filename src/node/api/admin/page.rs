@@ -1,5 +1,7 @@
 //! Pagination of list responses.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message;
@@ -17,10 +19,12 @@ pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
 /// contains this character merely shifts the page boundary.
 const SEPARATOR: char = '\u{0}';
 
-/// Selects one page of a list, using the request's page size and page token.
+/// Selects one page of a list, using the request's page size, page token and search text.
 pub(super) struct Pager {
     entries_max: usize,
     after: Option<Vec<String>>,
+    /// The search text, in lower case.
+    search: String,
 }
 
 impl Pager {
@@ -31,7 +35,56 @@ impl Pager {
             size => size.min(ENTRIES_MAX),
         };
         let after = (!token.is_empty()).then(|| decode(token)).transpose()?;
-        Ok(Self { entries_max, after })
+        let search = page
+            .map(|page| page.search.to_lowercase())
+            .unwrap_or_default();
+        Ok(Self {
+            entries_max,
+            after,
+            search,
+        })
+    }
+
+    /// Whether one of an entry's `names` contains the search text.
+    pub(super) fn matches(&self, names: &[&str]) -> bool {
+        self.search.is_empty()
+            || names
+                .iter()
+                .any(|name| name.to_lowercase().contains(&self.search))
+    }
+
+    /// Returns the first part of the key in the page token. It is empty for the first page.
+    pub(super) fn start(&self) -> &str {
+        self.after
+            .iter()
+            .flatten()
+            .next()
+            .map_or("", String::as_str)
+    }
+
+    /// Merges the same page of several lists. Each comes with whether it has a further page.
+    pub(super) fn merge<T: Message>(
+        &self,
+        pages: Vec<(Vec<T>, bool)>,
+        key: impl Fn(&T) -> String,
+    ) -> (Vec<T>, String) {
+        // Beyond the end of an unfinished list, its next entries would be skipped.
+        let unfinished = pages.iter().filter(|(_, has_more)| *has_more);
+        let end = unfinished
+            .filter_map(|(page, _)| page.last().map(&key))
+            .min()
+            .map(|key| vec![key]);
+        let entries = pages.into_iter().flat_map(|(page, _)| page);
+        let sorted: BTreeMap<_, _> = entries.map(|entry| (vec![key(&entry)], entry)).collect();
+        let (taken, token) = self.take(
+            sorted
+                .into_iter()
+                .take_while(|(key, _)| end.as_ref().is_none_or(|end| key <= end)),
+        );
+        match end {
+            Some(end) if token.is_empty() => (taken, encode(&end)),
+            _ => (taken, token),
+        }
     }
 
     /// Whether an entry's sort key is greater than the key in the page token. The list must be in
@@ -131,8 +184,8 @@ pub fn check_page(bytes: &[u8]) {
             break;
         }
         let next = proto::Page {
-            size: page.size,
             token,
+            ..page.clone()
         };
         pager = Pager::new(Some(&next)).expect("our own token");
     }
@@ -161,7 +214,12 @@ mod tests {
         let mut pages = Vec::new();
         let mut token = String::new();
         loop {
-            let pager = Pager::new(Some(&proto::Page { size, token })).expect("is valid");
+            let pager = Pager::new(Some(&proto::Page {
+                size,
+                token,
+                search: String::new(),
+            }))
+            .expect("is valid");
             let rest = entries(names)
                 .into_iter()
                 .filter(|(key, _)| pager.is_after(&[key[0].as_str()]));
@@ -172,6 +230,25 @@ mod tests {
             }
             token = next;
         }
+    }
+
+    #[test]
+    fn merged_pages_skip_no_entry_of_a_list_that_ended_its_page_early() {
+        let rooms = |names: &str| {
+            Vec::from_iter(names.chars().map(|name| proto::Room {
+                name: name.into(),
+                ..Default::default()
+            }))
+        };
+        let pager = Pager::new(None).expect("is valid");
+        let merge = |has_more| {
+            pager.merge(
+                vec![(rooms("ac"), has_more), (rooms("bce"), false)],
+                |room| room.name.clone(),
+            )
+        };
+        assert_eq!(merge(true), (rooms("abc"), encode(&["c".into()])));
+        assert_eq!(merge(false), (rooms("abce"), String::new()));
     }
 
     #[test]
@@ -190,6 +267,7 @@ mod tests {
     #[test]
     fn malformed_page_token_is_rejected() {
         let page = proto::Page {
+            search: String::new(),
             size: 0,
             token: "not a token!".to_owned(),
         };

@@ -20,7 +20,6 @@ use super::{convert, proto};
 use crate::api::health::{REMOVED, was_removed};
 use crate::mesh::proto::PathInUse;
 use crate::proposal::can_change;
-use crate::takeover::history::TakeoverRecord;
 
 /// How long `GetStatus` waits for a quorum to confirm the leader.
 const QUORUM_WAIT: std::time::Duration = std::time::Duration::from_secs(1);
@@ -84,7 +83,10 @@ impl AdminService {
             nodes: state
                 .nodes
                 .values()
-                .map(|node| convert::node(node, state))
+                .map(|node| proto::Node {
+                    unreachable: self.context.mesh.is_unreachable(node.id),
+                    ..convert::node(node, state)
+                })
                 .collect(),
         })
     }
@@ -95,8 +97,14 @@ impl AdminService {
     ) -> Result<proto::ListRoomsResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
-        let rooms = applied.state.rooms.values();
-        let rooms = rooms.filter(|room| pager.is_after(&[room.name.as_str()]));
+        let matching = || {
+            applied
+                .state
+                .rooms
+                .values()
+                .filter(|room| pager.matches(&[room.name.as_str(), room.sid.as_str()]))
+        };
+        let rooms = matching().filter(|room| pager.is_after(&[room.name.as_str()]));
         let (rooms, next_page_token) = pager.take(rooms.map(|room| {
             (
                 vec![room.name.to_string()],
@@ -107,6 +115,7 @@ impl AdminService {
             position: self.position(&applied),
             rooms,
             next_page_token,
+            total: convert::count(matching().count()),
         })
     }
 
@@ -131,7 +140,10 @@ impl AdminService {
         let applied = self.applied(request.consistency).await?;
         let room = find(&applied, name)?;
         let present = room.participants.values();
-        let present = present.filter(|p| pager.is_after(&[p.identity.as_str()]));
+        let present = present.filter(|p| {
+            pager.is_after(&[p.identity.as_str()])
+                && pager.matches(&[p.identity.as_str(), &p.name, p.sid.as_str()])
+        });
         let (mut participants, next_page_token) =
             pager.take(present.map(|p| (vec![p.identity.to_string()], convert::participant(p))));
         let mut sids: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -171,7 +183,10 @@ impl AdminService {
         let live = self.live().await;
         let counters = self.counters(&live);
         let published = room.tracks();
-        let published = published.filter(|(_, track)| pager.is_after(&[track.sid.as_str()]));
+        let published = published.filter(|(publisher, track)| {
+            pager.is_after(&[track.sid.as_str()])
+                && pager.matches(&[track.sid.as_str(), &track.name, publisher.identity.as_str()])
+        });
         let (tracks, next_page_token) = pager.take(published.map(|(publisher, track)| {
             let mut converted = convert::track(publisher, track);
             converted.routes = convert::routes(&applied.state, room, &track.sid, Some(&counters));
@@ -181,26 +196,6 @@ impl AdminService {
             position: self.position(&applied),
             room_version: room.version.0,
             tracks,
-            next_page_token,
-        })
-    }
-
-    pub(super) fn takeovers(
-        &self,
-        request: &proto::ListTakeoversRequest,
-    ) -> Result<proto::ListTakeoversResponse, Status> {
-        let pager = Pager::new(request.page.as_ref())?;
-        // Zero-pad, so that string order equals numeric order.
-        let key = |takeover: &TakeoverRecord| format!("{:020}", takeover.number);
-        let all = self.context.takeovers.list(None);
-        let all = all
-            .iter()
-            .filter(|takeover| pager.is_after(&[&key(takeover)]));
-        let (takeovers, next_page_token) =
-            pager.take(all.map(|takeover| (vec![key(takeover)], convert::takeover(takeover))));
-        Ok(proto::ListTakeoversResponse {
-            position: self.position_now(),
-            takeovers,
             next_page_token,
         })
     }
@@ -256,9 +251,9 @@ impl AdminService {
                 (vec![route.room.clone(), route.track.clone(), to], route)
             })
         });
-        let entries = entries.filter(|(key, _)| {
+        let entries = entries.filter(|(key, route)| {
             let key: Vec<&str> = key.iter().map(String::as_str).collect();
-            pager.is_after(&key)
+            pager.is_after(&key) && pager.matches(&[&route.room, &route.track, &route.publisher])
         });
         let (routes, next_page_token) = pager.take(entries);
         Ok(proto::ListRoutesResponse {

@@ -194,6 +194,66 @@ impl Admin for AdminService {
         self.takeovers(&request.into_inner()).map(Response::new)
     }
 
+    async fn list_viewers(
+        &self,
+        request: Request<proto::ListViewersRequest>,
+    ) -> Result<Response<proto::ListViewersResponse>, Status> {
+        self.viewers(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn get_participant(
+        &self,
+        request: Request<proto::GetParticipantRequest>,
+    ) -> Result<Response<proto::GetParticipantResponse>, Status> {
+        self.participant(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn list_recent_takeovers(
+        &self,
+        request: Request<proto::ListRecentTakeoversRequest>,
+    ) -> Result<Response<proto::ListRecentTakeoversResponse>, Status> {
+        self.recent_takeovers(request.get_ref())
+            .await
+            .map(Response::new)
+    }
+
+    async fn list_agent_workers(
+        &self,
+        request: Request<proto::ListRequest>,
+    ) -> Result<Response<proto::ListAgentWorkersResponse>, Status> {
+        self.agent_workers(request.get_ref())
+            .await
+            .map(Response::new)
+    }
+
+    async fn list_agent_jobs(
+        &self,
+        request: Request<proto::ListRequest>,
+    ) -> Result<Response<proto::ListAgentJobsResponse>, Status> {
+        self.agent_jobs(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn list_ingresses(
+        &self,
+        request: Request<proto::ListRequest>,
+    ) -> Result<Response<proto::ListIngressesResponse>, Status> {
+        self.ingresses(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn list_egresses(
+        &self,
+        request: Request<proto::ListRequest>,
+    ) -> Result<Response<proto::ListEgressesResponse>, Status> {
+        self.egresses(request.get_ref()).await.map(Response::new)
+    }
+
+    async fn mute_track(
+        &self,
+        request: Request<proto::MuteTrackRequest>,
+    ) -> Result<Response<proto::MuteTrackResponse>, Status> {
+        self.mute(request.get_ref()).await.map(Response::new)
+    }
+
     async fn list_webhooks(
         &self,
         request: Request<proto::ListWebhooksRequest>,

@@ -29,9 +29,10 @@ impl AdminService {
         let events = undelivered(&applied.state.outbox, &request.room).into_iter();
         let (events, next_page_token) = pager.take(events.filter_map(|(number, event)| {
             let key = format!("{number:020}");
+            let event = pager.is_after(&[&key]).then(|| describe(number, event))?;
             pager
-                .is_after(&[&key])
-                .then(|| (vec![key], describe(number, event)))
+                .matches(&[&event.room, &event.event, &event.id, &event.url])
+                .then(|| (vec![key], event))
         }));
         Ok(proto::ListWebhooksResponse {
             position: self.position(&applied),

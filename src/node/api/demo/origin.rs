@@ -1,14 +1,14 @@
 //! Origin check for the demo API. It allows only this cluster's demo pages and non-browser clients.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
 use super::super::Shared;
+use crate::api::pages::{SEC_FETCH_SITE, host_and_port, host_of, is_address, is_loopback, is_same};
 
 /// Rejects requests from foreign origins, and adds CORS headers for this cluster's pages.
 pub(super) async fn check(
@@ -50,12 +50,11 @@ impl Pages<'_> {
             let value: Option<&HeaderValue> = headers.get(name);
             value.map(|value| value.to_str().unwrap_or("?"))
         };
-        let request_host =
-            match text(header::HOST).map(|host| host_and_port(&format!("http://{host}"))) {
-                Some(Some((host, _))) => host,
-                Some(None) => return false,
-                None => String::new(),
-            };
+        let request_host = match text(header::HOST).map(host_of) {
+            Some(Some(host)) => host,
+            Some(None) => return false,
+            None => String::new(),
+        };
         // Reject unknown host names to prevent DNS rebinding attacks.
         if !request_host.is_empty() && !is_address(&request_host) && !self.is_known(&request_host) {
             return false;
@@ -89,42 +88,6 @@ impl Pages<'_> {
     fn node_authorities(&self) -> impl Iterator<Item = (String, u16)> {
         self.urls.iter().filter_map(|url| host_and_port(url))
     }
-}
-
-const SEC_FETCH_SITE: header::HeaderName = header::HeaderName::from_static("sec-fetch-site");
-
-/// Whether the `Origin` header has the same host and port as the `Host` header.
-fn is_same(origin: &str, host: Option<&str>) -> bool {
-    let page = origin.split_once("://").map(|(_, page)| page);
-    page.zip(host)
-        .is_some_and(|(page, host)| page.eq_ignore_ascii_case(host))
-}
-
-/// Host and port of a URL.
-fn host_and_port(url: &str) -> Option<(String, u16)> {
-    let url: Uri = url.parse().ok()?;
-    let is_encrypted = matches!(url.scheme_str(), Some("https" | "wss"));
-    let host = url.host()?.to_ascii_lowercase();
-    Some((
-        host,
-        url.port_u16()
-            .unwrap_or(if is_encrypted { 443 } else { 80 }),
-    ))
-}
-
-fn address(host: &str) -> Option<IpAddr> {
-    host.trim_start_matches('[')
-        .trim_end_matches(']')
-        .parse()
-        .ok()
-}
-
-fn is_address(host: &str) -> bool {
-    host == "localhost" || address(host).is_some()
-}
-
-fn is_loopback(host: &str) -> bool {
-    host == "localhost" || address(host).is_some_and(|address| address.is_loopback())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use flotilla_model::State;
 use flotilla_model::catalog::{CatalogCommand, EntryKind};
 use flotilla_model::id::{EntryId, Region};
 use flotilla_model::operation::{Operation, OperationKind, Stage};
@@ -96,21 +97,21 @@ pub(super) fn end(method: &str, id: &EntryId, body: &impl Message) -> WorkerCall
 }
 
 /// Returns the state that a worker has reported last. A URL ingress without one has ended long ago.
-pub(super) fn state(context: Context<'_>, info: &proto::IngressInfo) -> proto::IngressState {
+pub(super) fn state(state: &State, info: &proto::IngressInfo) -> proto::IngressState {
     let status = if info.reusable {
         Status::EndpointInactive
     } else {
         Status::EndpointComplete
     };
-    let reported = last_report(context, &info.ingress_id).and_then(|last| last.state);
+    let reported = last_report(state, &info.ingress_id).and_then(|last| last.state);
     reported.unwrap_or_else(|| proto::IngressState {
         status: status.into(),
         ..Default::default()
     })
 }
 
-fn last_report(context: Context<'_>, id: &str) -> Option<proto::IngressInfo> {
-    Message::decode(&context.state.operation(&id.into())?.info[..]).ok()
+fn last_report(state: &State, id: &str) -> Option<proto::IngressInfo> {
+    Message::decode(&state.operation(&id.into())?.info[..]).ok()
 }
 
 /// Handles a worker's `CreateIngress`.
@@ -172,7 +173,7 @@ pub(in crate::api) fn handle_state(
     let mut info = match entry.live() {
         Some(value) => open(context, value)?.1,
         // The stream of a deleted ingress still reports its end.
-        None => last_report(context, &request.ingress_id).ok_or_else(not_found)?,
+        None => last_report(context.state, &request.ingress_id).ok_or_else(not_found)?,
     };
     info.state = request.state;
     Step::propose(record(info, region), |_| Ok(Step::Done(())))

@@ -159,7 +159,11 @@ async fn room_list_is_paginated() {
     loop {
         let request = proto::ListRoomsRequest {
             consistency: 0,
-            page: Some(proto::Page { size: 3, token }),
+            page: Some(proto::Page {
+                size: 3,
+                token,
+                search: String::new(),
+            }),
         };
         let answer = client.list_rooms(request).await;
         let answer = answer.expect("answers").into_inner();

@@ -2,9 +2,9 @@
 
 import { createRoot } from 'react-dom/client';
 
-import './parts/parts.css';
-import './demo/demo.css';
-import { App } from './demo/App';
+import '../parts/parts.css';
+import './demo.css';
+import { App } from './App';
 
 const root = document.getElementById('root');
 if (!root) throw new Error('the page has no #root');

@@ -1,0 +1,115 @@
+// The console's frame: the token form, the navigation, and the warnings that every view needs.
+
+import { Code } from '@connectrpc/connect';
+import { useEffect, useRef, type ComponentType } from 'react';
+
+import { Confirmations } from './Action';
+import { ACTIVITIES, ActivityView } from './ActivityView';
+import { isSilent, proto, setToken, token, useRegions, useStatus } from './api';
+import { ClusterView } from './ClusterView';
+import { Heading, Summary } from './elements';
+import { sentence } from './format';
+import { ParticipantView } from './ParticipantView';
+import { RoomsView, RoomView } from './RoomViews';
+import { Link, useRoute } from './route';
+import { TrackView } from './TrackView';
+
+/** The entries of the main navigation with their views. Each leads to its first view. */
+const SECTIONS: [string, Map<string, ComponentType>][] = [
+  ['Cluster', new Map([['', ClusterView]])],
+  ['Rooms', new Map(Object.entries({ rooms: RoomsView, room: RoomView, track: TrackView, participant: ParticipantView }))],
+  ['Activity', new Map(ACTIVITIES.map(([view]) => [view, ActivityView]))],
+];
+
+export function App() {
+  const { data, error } = useStatus('');
+  const { view, region, room, identity, track } = useRoute();
+  const page = JSON.stringify([view, region, room, identity, track]);
+  const main = useRef<HTMLElement>(null);
+  const shown = useRef(page);
+  useEffect(() => {
+    if (shown.current === page) return;
+    shown.current = page;
+    scrollTo(0, 0);
+    main.current?.focus({ preventScroll: true });
+  }, [page]);
+  if (error?.code === Code.Unauthenticated) return <TokenForm />;
+  const View = SECTIONS.map(([, views]) => views.get(view)).find(Boolean);
+  return (
+    <>
+      <header id="top">
+        <strong>Flotilla</strong>
+        <nav className="tabs" aria-label="Main">
+          {SECTIONS.map(([title, views]) => (
+            <Link key={title} to={[...views.keys()][0] ?? ''} aria-current={views.has(view)}>
+              {title}
+            </Link>
+          ))}
+        </nav>
+        <span className="soft detail">{data && `Served by node ${data.position?.node}`}</span>
+        {token() && <button onClick={() => setToken(null)}>Sign out</button>}
+      </header>
+      <main ref={main} tabIndex={-1}>
+        {error && (
+          <Summary id="connection" tone="bad" title={isSilent(error) ? 'This node does not respond' : error.rawMessage}>
+            <p>The console keeps trying. Every other node also serves it, on its own admin port.</p>
+          </Summary>
+        )}
+        {data && view && <RegionBar />}
+        {data && (
+          <Confirmations key={page}>{View ? <View /> : <Heading title="This view does not exist" />}</Confirmations>
+        )}
+        {!data && !error && <p className="empty">Loading…</p>}
+      </main>
+    </>
+  );
+}
+
+/** Selects the region that answers, and warns if it has no quorum. */
+function RegionBar() {
+  const { view, parameters, region } = useRoute();
+  const regions = useRegions().data ?? [];
+  const status = useStatus(region).data;
+  return (
+    <>
+      {(regions.length > 1 || region) && (
+        <nav className="tabs" aria-label="Region">
+          <span className="soft">Region</span>
+          {regions.map(({ name, own }) => (
+            <Link key={name} to={view} query={{ ...parameters, region: name }} aria-current={region ? region === name : own}>
+              {name}
+            </Link>
+          ))}
+        </nav>
+      )}
+      {status?.health === proto.Health.UNAVAILABLE && (
+        <Summary id="quorum" tone="bad" title="No quorum">
+          <p>{sentence(status.problems.join('. '))}.</p>
+        </Summary>
+      )}
+    </>
+  );
+}
+
+function TokenForm() {
+  useEffect(() => void (document.title = 'Flotilla console'), []);
+  return (
+    <main>
+      <form id="sign-in" className="panel" action={(form) => setToken(String(form.get('token')).trim())}>
+        <h1>Flotilla console</h1>
+        <label htmlFor="token">Admin token</label>
+        {/* An HTTP header takes only these characters. */}
+        <input id="token" name="token" type="password" pattern="[ -~]+" title="ASCII characters" required autoFocus />
+        {token() && (
+          <p className="notice" role="alert">
+            This is not the node’s admin token.
+          </p>
+        )}
+        <button className="primary">Sign in</button>
+        <p className="soft">
+          It is <code>admin.token</code> in the node’s configuration. Only this tab keeps it.
+        </p>
+      </form>
+    </main>
+  );
+}

@@ -1,0 +1,119 @@
+// The generated client of the admin service, the admin token, and polling.
+
+import { Code, ConnectError, createClient, type CallOptions } from '@connectrpc/connect';
+import { createGrpcWebTransport } from '@connectrpc/connect-web';
+import { keepPreviousData, QueryClient, queryOptions, useQuery } from '@tanstack/react-query';
+
+import { Admin, Consistency, RegionStatus } from '../../generated/admin_pb';
+import { useRoute } from './route';
+
+export * as proto from '../../generated/admin_pb';
+
+/** Stale reads need no quorum, and put no load on the leader. */
+export const consistency = Consistency.STALE;
+
+const POLL_INTERVAL_MS = 2000;
+/** For calls that ask every node. It equals the interval of the nodes' samples. */
+export const SLOW_INTERVAL_MS = 5000;
+const READ_TIMEOUT_MS = 8000;
+const TOKEN_KEY = 'flotilla-admin-token';
+
+/** The token is in the tab's session storage. A cookie would also go to other ports of the host. */
+export const token = () => sessionStorage.getItem(TOKEN_KEY);
+
+/** Stores the token, or forgets it for `null`. Also discards all responses. */
+export function setToken(value: string | null) {
+  if (value === null) sessionStorage.removeItem(TOKEN_KEY);
+  else sessionStorage.setItem(TOKEN_KEY, value);
+  void queries.resetQueries();
+}
+
+export const admin = createClient(
+  Admin,
+  createGrpcWebTransport({
+    baseUrl: new URL('.', location.origin + location.pathname).href,
+    defaultTimeoutMs: READ_TIMEOUT_MS,
+    interceptors: [
+      (next) => (request) => {
+        if (token()) request.header.set('authorization', `Bearer ${token()}`);
+        return next(request);
+      },
+    ],
+  }),
+);
+
+export const queries = new QueryClient({
+  defaultOptions: {
+    // A browser that counts as offline still reaches a local node.
+    queries: { networkMode: 'always', retry: false, gcTime: 0, staleTime: 500, structuralSharing: false },
+    mutations: { networkMode: 'always' },
+  },
+});
+
+/** Lets a node of `region` answer. An empty name means the page's own node. */
+export const inRegion = (region: string): CallOptions => ({
+  headers: region ? { 'flotilla-region': encodeURIComponent(region) } : {},
+});
+
+export const atNode = (node: bigint, call: CallOptions): CallOptions => ({
+  ...call,
+  headers: { 'flotilla-node': String(node) },
+});
+
+/** The latest response, and the latest call's error. With both, `data` is out of date. */
+export interface Polled<T> {
+  data?: T;
+  error?: ConnectError;
+}
+
+export interface PollOptions {
+  /** Defaults to the region in the URL. */
+  region?: string;
+  intervalMs?: number;
+}
+
+type Load<T> = (call: CallOptions) => Promise<T>;
+
+/** Describes a repeated call. Its errors are values, so that a message stays while the next attempt runs. */
+export function poll<T>(key: string[], load: Load<T>, { region = '', intervalMs = POLL_INTERVAL_MS }: PollOptions) {
+  return queryOptions({
+    queryKey: [region, ...key],
+    refetchInterval: intervalMs,
+    async queryFn({ signal, queryKey }): Promise<Polled<T>> {
+      try {
+        return { data: await load({ ...inRegion(region), signal }) };
+      } catch (thrown) {
+        const error = ConnectError.from(thrown);
+        const isVoid = error.code === Code.NotFound || error.code === Code.Unauthenticated;
+        return { error, data: isVoid ? undefined : queries.getQueryData<Polled<T>>(queryKey)?.data };
+      }
+    },
+  });
+}
+
+/** Repeats `load` while the component is shown. `key` must have all of its arguments. */
+export function usePoll<T>(key: string[], load: Load<T>, options: PollOptions = {}): Polled<T> {
+  const { region } = useRoute();
+  return useQuery({ ...poll(key, load, { region, ...options }), placeholderData: keepPreviousData }).data ?? {};
+}
+
+export const useStatus = (region: string) => usePoll(['status'], (call) => admin.getStatus({}, call), { region });
+
+/** The regions that were not removed, starting with that of the page's own node. */
+export function useRegions() {
+  const load = async (call: CallOptions) => {
+    const { regions } = await admin.listRegions({ consistency }, call);
+    return regions.filter(({ status }) => status !== RegionStatus.REMOVED);
+  };
+  return usePoll(['regions'], load, { region: '' });
+}
+
+/** The audience nodes of one room, or of all rooms for an empty name. */
+export const useAudience = (room: string) =>
+  usePoll(['audience', room], (call) => admin.listAudience({ room }, call)).data?.nodes ?? [];
+
+/** Whether the page's own node has sent no response at all. */
+export const isSilent = (error: ConnectError) =>
+  [Code.Unknown, Code.DeadlineExceeded, Code.Canceled].includes(error.code);
+
+export const explain = (error: ConnectError) => (isSilent(error) ? 'the node does not respond' : error.rawMessage);

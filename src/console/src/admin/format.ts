@@ -1,0 +1,33 @@
+// Formats numbers, times and enum values.
+
+export const number = (value: number | bigint) => value.toLocaleString('en');
+
+export const counted = (value: number | bigint, noun: string) =>
+  `${number(value)} ${noun}${Number(value) === 1 ? '' : 's'}`;
+
+export const sum = (values: number[]) => values.reduce((total, value) => total + value, 0);
+
+export const viewersOf = (nodes: { viewers: number[] }[]) => sum(nodes.flatMap(({ viewers }) => viewers));
+
+/** Turns the name of an enum value, such as `SCREEN_SHARE`, into words. */
+export const words = (name: string | undefined) => name?.toLowerCase().replaceAll('_', ' ') ?? 'unknown';
+
+export const sentence = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** Formats milliseconds since 1970 in the browser's time zone, with the date unless it is today's. Empty for 0. */
+export function time(ms: number | bigint | undefined): string {
+  if (!ms) return '';
+  const at = new Date(Number(ms));
+  const isToday = at.toDateString() === new Date().toDateString();
+  const day = isToday ? '' : `${at.toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })} `;
+  return day + at.toLocaleTimeString('en-GB');
+}
+
+export function bytes(value: bigint): string {
+  const power = Math.min(3, Math.floor((String(value).length - 1) / 3));
+  return `${(Number(value) / 1000 ** power).toFixed(power ? 1 : 0)} ${['B', 'kB', 'MB', 'GB'][power]}`;
+}
+
+/** Formats a measurement that may be absent. */
+export const measured = (value: number | undefined, unit: string, digits = 0) =>
+  value === undefined ? '–' : `${value.toFixed(digits)}\u00a0${unit}`;
