@@ -100,6 +100,10 @@ pub type StatsFuture = Pin<Box<dyn Future<Output = Vec<Stats>> + Send>>;
 pub struct AdminContext {
     /// The value of `cluster.backup_regions`.
     pub backup_regions: Vec<flotilla_model::id::Region>,
+    /// The value of `room.revoke_tokens_on_removal`.
+    pub revokes_on_removal: bool,
+    /// The value of `room.enable_remote_unmute`.
+    pub may_unmute: bool,
     /// This node's id.
     pub node: NodeId,
     /// The region's Raft group.

@@ -146,6 +146,8 @@ pub(super) fn serve_admin(
 ) -> anyhow::Result<oneshot::Sender<()>> {
     let context = AdminContext {
         backup_regions: start.config.regions.backups.clone(),
+        revokes_on_removal: start.config.services.revoke_tokens_on_removal,
+        may_unmute: start.config.cluster.room.enable_remote_unmute,
         node: start.id,
         group: member.group.clone(),
         mesh: member.mesh.clone(),

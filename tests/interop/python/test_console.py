@@ -22,7 +22,7 @@ from recordings import lossy_uplink
 from test_agents import BareWorker, Worker
 from test_ingress import create_ingress
 from test_recording import mix
-from whip import ffmpeg
+from whip import ffmpeg, participants, plays
 
 MARKUP = '<b id="markup">a&amp;/../?#%</b>'
 PRIVATE = "not-for-the-console"
@@ -85,10 +85,12 @@ class Console:
         if option:
             await self.press("checkbox", re.compile(option))
             await self.check_layout("confirmation")
-        await self.press("button", action.split()[0])
+        await self.press("button", await self.page.inner_text("dialog .primary"))
         if error:
             await self.shows("dialog [role=alert]", error)
             await self.page.keyboard.press("Escape")
+        else:
+            await self.shows("#done", action)
         await self.has(0, "dialog")
 
     async def check_layout(self, name):
@@ -155,6 +157,8 @@ async def check_rooms(console, server):
     await console.shows(".notice", "does not exist")
     await console.page.go_back()
     await console.shows("#rooms", "Nothing matches")
+    await console.open("rooms", rooms="ben")
+    await console.shows("#rooms tr", "standup")
 
 
 async def check_call(console, room):
@@ -236,7 +240,7 @@ async def check_failures(console, cluster, room):
     await console.shows(".box.down", "node 3")
     await console.check_layout("degraded")
     await console.confirm("Drain node 1")
-    await console.shows("#nodes tr", "node 1", "draining")
+    await console.shows("#nodes tr", "node 1", "drain", "Resume")
     await console.confirm("Drain node 2", error="no other node of its region serves")
     await console.confirm("Resume node 1")
     await console.shows("#nodes tr", "node 1", "serving")
@@ -354,7 +358,7 @@ def test_console_reports_the_freeze_death_and_restart_of_its_own_node(own_cluste
                 await console.shows(".box.down", "node 2")
             await console.shows("#health", "Healthy")
             with own_cluster.node(1).frozen():
-                await console.shows("#connection", "does not respond")
+                await console.shows("#connection", "does not respond", own_cluster.node(3).admin_address)
                 await console.has(0, "#health")
             await console.shows("#health", "Healthy")
             for node in own_cluster.nodes:
@@ -373,6 +377,7 @@ def test_console_reports_the_freeze_death_and_restart_of_its_own_node(own_cluste
 @pytest.mark.long
 def test_one_console_shows_and_changes_every_region():
     room = "keynote"
+    earlier_token = token(room, "guest-7")
 
     async def scenario():
         async with (
@@ -406,15 +411,25 @@ def test_one_console_shows_and_changes_every_region():
                     await console.press("link", "camera")
                     await console.shows('#tree [data-node="4"] li:has(li)', "gateway of fra", "Relay active", "Relay active")
                     await console.check_layout("regions-track")
+                    await console.confirm("Mute the camera of obs")
+                    await until(lambda: guests[0].named("track_muted"), TIMEOUT, "the mute")
+                    await console.confirm("Unmute the camera of obs")
+                    await until(lambda: guests[0].named("track_unmuted"), TIMEOUT, "the unmute")
+                    await plays(guests[0], "obs")
                     await console.open()
                     await console.shows("#health", "Healthy")
                     await console.check_layout("regions")
                     await console.open("room", room=room, region="nyc")
                     await console.confirm("Remove guest-7")
                     await until(lambda: guests[2].named("disconnected"), TIMEOUT, "the removal")
+                    assert (await console.page.request.get(f"{cluster.url(7)}/rtc/validate?access_token={earlier_token}")).status == 401
+                    await server.room.forward_participant(api.ForwardParticipantRequest(room=room, identity="obs", destination_room="lobby"))
+                    await console.open("participant", room="lobby", identity="obs", region="nyc")
+                    await console.shows("main", "forwarded from another room", "camera")
+                    await console.has(0, "#tracks button")
             await console.open()
             await console.confirm("Drain node 5")
-            await console.shows("#nodes tr", "node 5", "draining")
+            await console.shows("#nodes tr", "node 5", "drain", "Resume")
             with cluster.node(7).frozen():
                 await console.shows("#health", "Degraded", "Region sin: most other regions cannot reach it")
                 await console.check_layout("regions-degraded")
@@ -423,7 +438,7 @@ def test_one_console_shows_and_changes_every_region():
             for node in cluster.nodes:
                 node.kill()
 
-    settings = {"cluster": {"backup_regions": ["sin", "nyc"]}, "webhook": {"allow_own_addresses": True}}
+    settings = {"cluster": {"backup_regions": ["sin", "nyc"]}, "webhook": {"allow_own_addresses": True}, "room": {"revoke_tokens_on_removal": True}}
     with Cluster.running(regions=["fra"] * 3 + ["nyc"] * 3 + ["sin"], settings=settings, colocate=False) as cluster:
         asyncio.run(scenario())
 
@@ -439,6 +454,18 @@ def test_console_pages_and_searches_2000_rooms_and_2000_viewers():
         yield
         print(f"{what}: {time.monotonic() - start:.2f} s")
 
+    async def mute_publisher():
+        """Returns the room of the load. Media for all viewers would leave a small machine no time for the browser."""
+        async with server_api(cluster.url(1)) as server:
+            while True:
+                for room in (await server.room.list_rooms(api.ListRoomsRequest())).rooms:
+                    for identity, one in (await participants(cluster.url(1), room.name)).items():
+                        if one.tracks and room.num_participants > 5:
+                            request = api.MuteRoomTrackRequest(room=room.name, identity=identity, track_sid=one.tracks[0].sid, muted=True)
+                            await server.room.mute_published_track(request)
+                            return room.name
+                await asyncio.sleep(0.1)
+
     async def read_pages(console, panel):
         listed, links = [], console.page.locator(f"{panel} td:first-child a")
         button = console.page.locator(panel).get_by_role("button", name="Next")
@@ -450,6 +477,7 @@ def test_console_pages_and_searches_2000_rooms_and_2000_viewers():
             await expect(links.last).not_to_have_text(listed[-1])
 
     async def scenario():
+        room = await asyncio.wait_for(mute_publisher(), TIMEOUT)
         async with console_at(cluster.node(1).admin_address) as console, server_api(cluster.url(1)) as server:
             for name in names:
                 await server.room.create_room(api.CreateRoomRequest(name=name, empty_timeout=3600))
@@ -464,7 +492,6 @@ def test_console_pages_and_searches_2000_rooms_and_2000_viewers():
             with timed("a search for a room"):
                 await console.page.get_by_role("searchbox").fill("room-1234")
                 await console.has(1, "#rooms tbody tr")
-            (room,) = [one.name for one in (await server.room.list_rooms(api.ListRoomsRequest())).rooms if one.num_participants]
             with timed("the first page of viewers"):
                 await console.open("room", room=room)
                 await console.has(25, "#viewers tbody tr")
@@ -475,9 +502,9 @@ def test_console_pages_and_searches_2000_rooms_and_2000_viewers():
             with timed("a search for a viewer"):
                 await console.page.get_by_label("Search viewers").fill(identity)
                 await console.has(1, "#viewers tbody tr")
-            with timed("a viewer's charts"):
+            with timed("a viewer's page"):
                 await console.press("link", identity)
-                await console.shows("#hops", "downlink")
+                await console.shows("#sessions", "udp")
 
     with Cluster.running(settings={"room": {"audience_after": 1}}, colocate=False) as cluster:
         urls = ",".join(cluster.url(node).replace("http", "ws") for node in (1, 2, 3))

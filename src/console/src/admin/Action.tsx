@@ -10,6 +10,7 @@ import { sentence } from './format';
 import { useRoute } from './route';
 
 const TIMEOUT_MS = 30_000;
+const DONE_SHOWN_MS = 4000;
 
 interface Request {
   verb: string;
@@ -38,21 +39,32 @@ export function Action(request: Request) {
 /** Holds the open dialog outside the lists, so that no update can change its subject. */
 export function Confirmations({ children }: { children: ReactNode }) {
   const [request, setRequest] = useState<Request | null>(null);
+  const [done, setDone] = useState<Request | null>(null);
+  useEffect(() => {
+    const timer = setTimeout(() => setDone(null), DONE_SHOWN_MS);
+    return () => clearTimeout(timer);
+  }, [done]);
   return (
     <Ask value={setRequest}>
       {children}
-      {request && <Dialog request={request} onClose={() => setRequest(null)} />}
+      {request && <Dialog request={request} onClose={() => setRequest(null)} onDone={() => setDone(request)} />}
+      <div id="done" role="status">
+        {done && <Name>{`${done.verb} ${done.subject}: done`}</Name>}
+      </div>
     </Ask>
   );
 }
 
-function Dialog({ request, onClose }: { request: Request; onClose: () => void }) {
+function Dialog({ request, onClose, onDone }: { request: Request; onClose: () => void; onDone: () => void }) {
   const dialog = useRef<HTMLDialogElement>(null);
   const [option, setOption] = useState(false);
   useEffect(() => dialog.current?.showModal(), []);
   const { mutate, isPending, error } = useMutation({
     mutationFn: () => request.run({ ...inRegion(request.region ?? ''), timeoutMs: TIMEOUT_MS }, option),
-    onSuccess: () => dialog.current?.close(),
+    onSuccess() {
+      dialog.current?.close();
+      onDone();
+    },
     onSettled: () => void queries.invalidateQueries(),
   });
   const failure = error && ConnectError.from(error);

@@ -101,7 +101,7 @@ function TakeoverList({ takeovers }: { takeovers: proto.Takeover[] }) {
           ['Room', roomOf, 'detail'],
           ['Cause', ({ cause }) => cause],
           ['Move', moveOf],
-          ['Mode', ({ adoption }) => words(adoption || '–'), 'detail'],
+          ['Mode', ({ adoption }) => words(adoption || 'no resume seen'), 'detail'],
           ['Failure to decision', (one) => between(one.heardAtMs, one.decidedAtMs), 'detail number'],
           ['Decision to media', (one) => between(one.decidedAtMs, one.firstPacketAtMs), 'detail number'],
         ]}

@@ -5,7 +5,7 @@ import { useEffect, useRef, type ComponentType } from 'react';
 
 import { Confirmations } from './Action';
 import { ACTIVITIES, ActivityView } from './ActivityView';
-import { isSilent, proto, setToken, token, useRegions, useStatus } from './api';
+import { admin, consistency, isSilent, proto, setToken, SLOW_INTERVAL_MS, token, usePoll, useRegions, useStatus } from './api';
 import { ClusterView } from './ClusterView';
 import { Heading, Summary } from './elements';
 import { sentence } from './format';
@@ -23,6 +23,7 @@ const SECTIONS: [string, Map<string, ComponentType>][] = [
 
 export function App() {
   const { data, error } = useStatus('');
+  const others = useOtherConsoles();
   const { view, region, room, identity, track } = useRoute();
   const page = JSON.stringify([view, region, room, identity, track]);
   const main = useRef<HTMLElement>(null);
@@ -53,6 +54,11 @@ export function App() {
         {error && (
           <Summary id="connection" tone="bad" title={isSilent(error) ? 'This node does not respond' : error.rawMessage}>
             <p>The console keeps trying. Every other node also serves it, on its own admin port.</p>
+            {others.map(({ id, adminAddress }) => (
+              <a key={id} href={`${location.protocol}//${adminAddress}/${location.hash}`}>
+                node {id} at {adminAddress}
+              </a>
+            ))}
           </Summary>
         )}
         {data && view && <RegionBar />}
@@ -63,6 +69,14 @@ export function App() {
       </main>
     </>
   );
+}
+
+/** Returns up to three other nodes whose admin address is their own, and not the default of every host. */
+function useOtherConsoles() {
+  const options = { region: '', intervalMs: SLOW_INTERVAL_MS };
+  const { nodes = [], position } = usePoll(['nodes'], (call) => admin.listNodes({ consistency }, call), options).data ?? {};
+  const isUnique = ({ adminAddress }: proto.Node) => nodes.filter((node) => node.adminAddress === adminAddress).length === 1;
+  return nodes.filter((node) => node.id !== position?.node && !node.unreachable && isUnique(node)).slice(0, 3);
 }
 
 /** Selects the region that answers, and warns if it has no quorum. */

@@ -6,7 +6,7 @@ import { useQueries } from '@tanstack/react-query';
 import { Panel } from '../parts/basics';
 import { nodeColour } from '../parts/model';
 import { Action } from './Action';
-import { admin, atNode, consistency, explain, poll, proto, useRegions, useStatus, type Polled } from './api';
+import { admin, atNode, consistency, explain, loadStatus, poll, proto, useRegions, useStatus, type Polled } from './api';
 import { Chip, Facts, Heading, Loaded, State, Summary, toneOf } from './elements';
 import { counted, number, sentence, sum, viewersOf, words } from './format';
 import { Table } from './List';
@@ -16,7 +16,7 @@ const LEADER_TIMEOUT_MS = 1000;
 
 /** The calls are serial, because a browser opens only six connections to a port without TLS. */
 async function loadRegion(call: CallOptions) {
-  const status = await admin.getStatus({}, call);
+  const status = await loadStatus(call);
   const { nodes } = await admin.listNodes({ consistency }, call);
   const audience = await admin.listAudience({}, call);
   const [group] = status.groups;
@@ -41,6 +41,7 @@ function describeNode(id: bigint, region: string, report: Report | undefined) {
   let role = member && (member.voter ? 'voter' : 'learner');
   if (role === 'voter' && !isDown && report?.leader) role = report.leader === id ? 'leader' : 'follower';
   const viewers = viewersOf(report?.audience.filter(({ node }) => node === id) ?? []);
+  if (state === 'draining' && !record?.participants && !viewers) state = 'drained';
   return { id, region, record, state, role, isDown, viewers, lag: member?.lag };
 }
 
@@ -105,7 +106,10 @@ function Health({ regions }: { regions: Region[] }) {
   const health = healthOf(regions);
   const nodes = regions.flatMap(({ nodes }) => nodes);
   const problems = regions.flatMap(({ region, problems }) =>
-    problems.map((text) => (regions.length > 1 ? `Region ${region.name}: ${text}.` : `${sentence(text)}.`)),
+    problems.map((text) => {
+      const needsRegion = regions.length > 1 && !text.startsWith(`region ${region.name} `);
+      return needsRegion ? `Region ${region.name}: ${text}.` : `${sentence(text)}.`;
+    }),
   );
   const withCode = (text: string) => text.split('`').map((part, at) => (at % 2 ? <code key={at}>{part}</code> : part));
   return (
@@ -153,7 +157,7 @@ function RegionPicture({ region, report, nodes, state }: Region) {
       </div>
       <Facts
         of={{
-          Holds: (
+          Rooms: (
             <Link to="rooms" query={{ region: region.backupState ? region.name : '' }}>
               {counted(region.rooms, 'room')}
             </Link>
@@ -194,7 +198,7 @@ function NodeList({ regions }: { regions: Region[] }) {
           ['Region and zone', ({ region, record }) => [region, record?.zone].filter(Boolean).join(', '), 'detail'],
           ['Cluster address', ({ record }) => record?.clusterAddress, 'detail'],
           ['Version', ({ record }) => record?.version, 'detail'],
-          ['Entries behind', ({ lag }) => lag !== undefined && number(lag), 'detail number'],
+          ['Log entries behind', ({ lag }) => lag !== undefined && number(lag), 'detail number'],
           ['Rooms', ({ record }) => record && number(record.rooms), 'detail number'],
           ['Action', (node) => <NodeAction {...node} />, 'number'],
         ]}
@@ -205,7 +209,7 @@ function NodeList({ regions }: { regions: Region[] }) {
 
 function NodeAction({ id: node, region, state }: Node) {
   const target = { subject: `node ${node}`, region };
-  if (state === 'draining') {
+  if (state === 'draining' || state === 'drained') {
     return (
       <Action verb="Resume" {...target} run={(call) => admin.resumeNode({ node }, call)}>
         The node accepts new participants again.

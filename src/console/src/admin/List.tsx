@@ -48,7 +48,8 @@ export function Table<Row>({ rows, columns, keyOf }: TableProps<Row> & { rows: R
 }
 
 /** A panel whose search text is the URL parameter `id`. */
-export function SearchPanel({ id, title, children }: { id: string; title: string; children: ReactNode }) {
+export function SearchPanel(props: { id: string; title: string; hint?: string; children: ReactNode }) {
+  const { id, title, hint, children } = props;
   const { parameters, set } = useRoute();
   const search = parameters[id] ?? '';
   // Text that the URL does not have yet.
@@ -67,7 +68,7 @@ export function SearchPanel({ id, title, children }: { id: string; title: string
         <input
           type="search"
           aria-label={label}
-          placeholder={label}
+          placeholder={hint ?? label}
           maxLength={1000}
           value={typed ?? search}
           onChange={({ target }) => setTyped(target.value)}
@@ -115,6 +116,8 @@ type EntryOf<List> = List extends (infer Entry)[] ? Entry : never;
 interface ListProps<Response, Field extends keyof Response> extends TableProps<EntryOf<Response[Field]>> {
   id: string;
   title: string;
+  /** Says what the search finds. */
+  hint?: string;
   /** Says what makes entries appear. */
   empty: string;
   /** A call of the admin service. It gets the room in the URL. */
@@ -125,7 +128,7 @@ interface ListProps<Response, Field extends keyof Response> extends TableProps<E
 }
 
 export function List<Response extends PageResponse, Field extends keyof Response>(props: ListProps<Response, Field>) {
-  const { id, title, empty, method, field, intervalMs } = props;
+  const { id, empty, method, field, intervalMs } = props;
   const rowsOf = (page: Response) => page[field] as EntryOf<Response[Field]>[];
   const { parameters, room } = useRoute();
   const search = parameters[id]?.trim() ?? '';
@@ -139,7 +142,7 @@ export function List<Response extends PageResponse, Field extends keyof Response
     { intervalMs },
   );
   return (
-    <SearchPanel id={id} title={title}>
+    <SearchPanel {...props}>
       <Loaded from={polled}>
         {(page) => (
           <>

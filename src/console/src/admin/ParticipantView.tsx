@@ -28,15 +28,16 @@ const LAYER_REASONS: Record<proto.LayerReason, string> = {
 export const kindOf = ({ kind, permission }: proto.Participant) =>
   (KINDS[kind] || `kind ${kind}`) + (permission?.hidden ? ', hidden' : '');
 
-export function Remove({ room, identity }: { room: string; identity: string }) {
+export function Remove({ room, of: { identity, home } }: { room: string; of: proto.Participant }) {
   return (
     <Action
       verb="Remove"
       subject={identity}
-      option="Also revoke its current tokens, so that it cannot join again with them"
+      option={home ? 'Also revoke its current tokens, so that it cannot join again with them' : undefined}
       run={(call, revokeTokens) => admin.removeParticipant({ room, identity, revokeTokens }, call)}
     >
-      The participant is disconnected from room <Name>{room}</Name>.
+      The participant {home ? 'is disconnected from' : 'stays in its own room, but is no longer forwarded to'} room{' '}
+      <Name>{room}</Name>.
     </Action>
   );
 }
@@ -50,9 +51,13 @@ export function ParticipantView() {
   return (
     <>
       <Heading title={identity} above={<RoomPath />}>
-        {record.data && <Remove {...request} />}
+        {record.data?.participant && <Remove room={room} of={record.data.participant} />}
       </Heading>
-      <Loaded from={stats}>{(stats) => <Hops {...stats} />}</Loaded>
+      {record.data?.participant?.home === 0n ? (
+        <p className="soft">This participant is forwarded from another room, which has its hops.</p>
+      ) : (
+        (stats.data || !record.error) && <Loaded from={stats}>{(stats) => <Hops {...stats} />}</Loaded>
+      )}
       <Loaded from={record}>
         {({ participant, tracks, viewer }) => (
           <>
@@ -175,7 +180,7 @@ function Details({ of, isViewer }: { of: proto.Participant; isViewer: boolean })
 
 function Sessions({ sessions }: proto.GetParticipantStatsResponse) {
   const endOf = ({ endedAtMs, reason }: proto.SessionStats) =>
-    !!endedAtMs && `${time(endedAtMs)}, ${reason ? words(proto.LeaveReason[reason]) : 'moved'}`;
+    !!endedAtMs && `${time(endedAtMs)}, ${reason ? words(proto.LeaveReason[reason]) : 'moved or lost'}`;
   return (
     <Panel id="sessions" title="Sessions" note="Each join and each takeover begins one">
       <Table

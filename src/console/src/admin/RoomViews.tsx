@@ -11,6 +11,8 @@ import { trackColumns } from './TrackView';
 
 const CHIPS_MAX = 4;
 
+const countViewers = (nodes: proto.AudienceNode[] | undefined) => (nodes ? number(viewersOf(nodes)) : '–');
+
 export function RoomsView() {
   const audience = useAudience('');
   const { region, parameters } = useRoute();
@@ -22,6 +24,7 @@ export function RoomsView() {
       <List
         id="rooms"
         title="Rooms"
+        hint="Name, sid or exact identity"
         empty="This region stores no room. A room appears when its first participant joins."
         method={admin.listRooms}
         field="rooms"
@@ -30,7 +33,7 @@ export function RoomsView() {
           ['Room', ({ name }) => <RoomLink room={name} />],
           ['Nodes', nodesOf, 'detail'],
           ['Participants', ({ participants }) => number(participants), 'number'],
-          ['Viewers', ({ name }) => number(viewersOf(audience.filter(({ room }) => room === name))), 'number'],
+          ['Viewers', ({ name }) => countViewers(audience?.filter(({ room }) => room === name)), 'number'],
           ['Tracks', ({ tracks }) => number(tracks), 'detail number'],
           ['Created', ({ createdAtMs }) => time(createdAtMs), 'detail number'],
         ]}
@@ -70,7 +73,7 @@ export function RoomView() {
     <>
       <Heading title={room} above={<Link to="rooms">Rooms</Link>}>
         {polled.data && (
-          <Action verb="Close" subject={`room ${room}`} run={(call) => admin.closeRoom({ room }, call)}>
+          <Action verb="Close room" subject={room} run={(call) => admin.closeRoom({ room }, call)}>
             All its participants and viewers are disconnected, and its recordings end.
           </Action>
         )}
@@ -82,7 +85,7 @@ export function RoomView() {
 
 function RoomPanels({ of }: { of: proto.Room }) {
   const room = of.name;
-  const viewers = viewersOf(useAudience(room));
+  const viewers = countViewers(useAudience(room));
   const columns: Column<proto.Participant>[] = [
     ['Identity', ({ identity }) => <ParticipantLink room={room} identity={identity} />],
     ['Name', ({ name }) => <Name>{name}</Name>, 'detail'],
@@ -90,7 +93,7 @@ function RoomPanels({ of }: { of: proto.Room }) {
     ['State', ({ state }) => <State>{words(proto.ParticipantState[state])}</State>, 'detail'],
     ['Node', ({ home }) => <Chip id={home} />],
     ['Joined', ({ joinedAtMs }) => time(joinedAtMs), 'detail number'],
-    ['Action', ({ identity }) => <Remove room={room} identity={identity} />, 'number'],
+    ['Action', (participant) => <Remove room={room} of={participant} />, 'number'],
   ];
   return (
     <>
@@ -98,7 +101,7 @@ function RoomPanels({ of }: { of: proto.Room }) {
         <Facts
           of={{
             Participants: number(of.participants),
-            Viewers: number(viewers),
+            Viewers: viewers,
             Tracks: number(of.tracks),
             Nodes: nodesOf(of),
             'Held by': of.holders.join(', '),

@@ -36,13 +36,14 @@ export const trackColumns = (room: string): Column<proto.Track>[] => [
 ];
 
 function Mute({ room, track }: { room: string; track: proto.Track }) {
-  const request = { room, identity: track.publisher, track: track.sid };
+  // A forwarded track changes only in its own room.
+  if (!track.home) return null;
+  const request = { room, identity: track.publisher, track: track.sid, unmute: track.muted };
+  const subject = `the ${sourceOf(track)} of ${track.publisher}`;
   return (
-    !track.muted && (
-      <Action verb="Mute" subject={`the ${sourceOf(track)} of ${track.publisher}`} run={(call) => admin.muteTrack(request, call)}>
-        No subscriber receives the track until its publisher unmutes it.
-      </Action>
-    )
+    <Action verb={track.muted ? 'Unmute' : 'Mute'} subject={subject} run={(call) => admin.muteTrack(request, call)}>
+      {track.muted ? 'Subscribers receive the track again.' : 'No subscriber receives the track until it is unmuted.'}
+    </Action>
   );
 }
 
@@ -65,7 +66,7 @@ type Tree = Awaited<ReturnType<typeof loadTrack>> & { audience: proto.AudienceNo
 export function TrackView() {
   const { room, track: sid } = useRoute();
   const polled = usePoll(['track', room, sid], (call) => loadTrack(room, sid, call));
-  const audience = useAudience(room);
+  const audience = useAudience(room) ?? [];
   const known = polled.data?.track;
   return (
     <>

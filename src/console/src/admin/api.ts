@@ -4,7 +4,7 @@ import { Code, ConnectError, createClient, type CallOptions } from '@connectrpc/
 import { createGrpcWebTransport } from '@connectrpc/connect-web';
 import { keepPreviousData, QueryClient, queryOptions, useQuery } from '@tanstack/react-query';
 
-import { Admin, Consistency, RegionStatus } from '../../generated/admin_pb';
+import { Admin, Consistency, Health, RegionStatus } from '../../generated/admin_pb';
 import { useRoute } from './route';
 
 export * as proto from '../../generated/admin_pb';
@@ -16,6 +16,7 @@ const POLL_INTERVAL_MS = 2000;
 /** For calls that ask every node. It equals the interval of the nodes' samples. */
 export const SLOW_INTERVAL_MS = 5000;
 const READ_TIMEOUT_MS = 8000;
+const RETRY_DELAY_MS = 1000;
 const TOKEN_KEY = 'flotilla-admin-token';
 
 /** The token is in the tab's session storage. A cookie would also go to other ports of the host. */
@@ -97,7 +98,17 @@ export function usePoll<T>(key: string[], load: Load<T>, options: PollOptions = 
   return useQuery({ ...poll(key, load, { region, ...options }), placeholderData: keepPreviousData }).data ?? {};
 }
 
-export const useStatus = (region: string) => usePoll(['status'], (call) => admin.getStatus({}, call), { region });
+/** Asks twice before it reports a failure. An election is short, and a region's next node may answer. */
+export async function loadStatus(call: CallOptions) {
+  const first = await admin.getStatus({}, call).catch((error: ConnectError) => {
+    if (error.code !== Code.Unavailable) throw error;
+  });
+  if (first && first.health !== Health.UNAVAILABLE) return first;
+  await new Promise((resolve) => setTimeout(resolve, RETRY_DELAY_MS));
+  return admin.getStatus({}, call);
+}
+
+export const useStatus = (region: string) => usePoll(['status'], loadStatus, { region });
 
 /** The regions that were not removed, starting with that of the page's own node. */
 export function useRegions() {
@@ -108,12 +119,14 @@ export function useRegions() {
   return usePoll(['regions'], load, { region: '' });
 }
 
-/** The audience nodes of one room, or of all rooms for an empty name. */
-export const useAudience = (room: string) =>
-  usePoll(['audience', room], (call) => admin.listAudience({ room }, call)).data?.nodes ?? [];
+/** The audience nodes of one room, or of all rooms for an empty name. Absent while the node has not answered. */
+export function useAudience(room: string) {
+  const { data, error } = usePoll(['audience', room], (call) => admin.listAudience({ room }, call));
+  return error ? undefined : data?.nodes;
+}
 
-/** Whether the page's own node has sent no response at all. */
+/** Whether the page's own node has sent no response at all. A proxy then answers in its place. */
 export const isSilent = (error: ConnectError) =>
-  [Code.Unknown, Code.DeadlineExceeded, Code.Canceled].includes(error.code);
+  [Code.Unknown, Code.DeadlineExceeded, Code.Canceled].includes(error.code) || /^HTTP 50\d/.test(error.rawMessage);
 
 export const explain = (error: ConnectError) => (isSilent(error) ? 'the node does not respond' : error.rawMessage);

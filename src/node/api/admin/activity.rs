@@ -315,11 +315,11 @@ fn shorten_urls(text: &str) -> String {
         let Some((scheme, rest)) = word.split_once("://") else {
             return word.to_owned();
         };
-        // LiveKit's short forms have the stream key in the place of the host.
-        if scheme.ends_with("mux") || scheme.ends_with("twitch") {
+        let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        // LiveKit's short forms have the stream key in the place of the host. An unescaped password may also begin there.
+        if scheme.ends_with("mux") || scheme.ends_with("twitch") || path.contains('@') {
             return format!("{scheme}://");
         }
-        let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
         format!(
             "{scheme}://{}",
             authority.rsplit('@').next().unwrap_or_default()
@@ -345,6 +345,7 @@ mod tests {
                 "srt://[::1]:9?streamid=secret\nwss://b.example#secret",
                 "srt://[::1]:9 wss://b.example",
             ),
+            ("rtmp://me:sec/ret@live.example/key", "rtmp://"),
             ("calls/monday.ogg", "calls/monday.ogg"),
         ] {
             assert_eq!(shorten_urls(text), shown);

@@ -215,7 +215,7 @@ impl AdminService {
             identity,
             sid: None,
             reason: LeaveReason::ParticipantRemoved,
-            revoke_before: request.revoke_tokens.then(|| self.next_second()),
+            revoke_before: self.revocation_time(request.revoke_tokens),
             epoch: None,
         };
         let removed = self.execute(leave).await;
@@ -239,17 +239,33 @@ impl AdminService {
         &self,
         request: &proto::MuteTrackRequest,
     ) -> Result<proto::MuteTrackResponse, Status> {
+        let room = RoomName::from(required("room", &request.room)?);
+        let identity = Identity::from(required("identity", &request.identity)?);
+        let state = self.context.group.state();
+        let publisher = state
+            .rooms
+            .get(&room)
+            .and_then(|room| room.participants.get(&identity));
+        // An encoder can neither mute nor unmute itself.
+        let is_encoder =
+            publisher.is_some_and(|one| !one.has_signalling() || one.ingress.is_some());
+        if request.unmute && !is_encoder && !self.context.may_unmute {
+            return Err(Status::failed_precondition(
+                "only its publisher may unmute this track, unless room.enable_remote_unmute is set",
+            ));
+        }
         let command = Command::SetTrackMuted {
-            room: required("room", &request.room)?.into(),
-            identity: required("identity", &request.identity)?.into(),
+            room,
+            identity,
             track: required("track", &request.track)?.into(),
-            muted: true,
+            muted: !request.unmute,
         };
         let reply = self.execute(command).await?;
         info!(
             room = request.room,
             track = request.track,
-            "track muted by an operator"
+            muted = !request.unmute,
+            "track changed by an operator"
         );
         Ok(proto::MuteTrackResponse {
             position: self.position_now(),
@@ -257,10 +273,10 @@ impl AdminService {
         })
     }
 
-    /// Returns the start of the next second, because token timestamps are whole seconds.
-    fn next_second(&self) -> UnixMillis {
-        let seconds = self.context.group.time().0 / 1000;
-        UnixMillis((seconds + 1) * 1000)
+    /// Token timestamps are whole seconds. The setting alone spares those of this second, as in RoomService.
+    fn revocation_time(&self, is_requested: bool) -> Option<UnixMillis> {
+        let seconds = self.context.group.time().0 / 1000 + u64::from(is_requested);
+        (is_requested || self.context.revokes_on_removal).then_some(UnixMillis(seconds * 1000))
     }
 
     pub(super) fn remote(&self) -> Remote {

@@ -75,6 +75,8 @@ impl Port {
         let hub = crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics.clone());
         let context = AdminContext {
             backup_regions: Vec::new(),
+            revokes_on_removal: false,
+            may_unmute: false,
             audience: crate::audience::Audience::new(
                 NodeId(1),
                 group.clone(),

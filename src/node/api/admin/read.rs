@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_control::backup_region;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::encoding::state_hash;
-use flotilla_model::id::{NodeId, Region, RoomName};
+use flotilla_model::id::{Identity, NodeId, Region, RoomName};
 use flotilla_model::room::Room;
 use flotilla_raft::{Applied, Change, MemberStatus, Position, Role, Status as GroupView};
 use tonic::Status;
@@ -23,7 +23,7 @@ use crate::proposal::can_change;
 
 /// How long `GetStatus` waits for a quorum to confirm the leader.
 const QUORUM_WAIT: std::time::Duration = std::time::Duration::from_secs(1);
-const NO_QUORUM: &str = "this node reaches no leader with a majority of the voters, so the data below \
+const NO_QUORUM: &str = "reaches no leader with a majority of the voters, so the data below \
     may be old: start the missing voters, and check their cluster ports";
 
 impl AdminService {
@@ -57,7 +57,7 @@ impl AdminService {
             problems = vec![REMOVED.to_owned()];
             proto::Health::Unavailable
         } else if !has_quorum {
-            problems = vec![NO_QUORUM.to_owned()];
+            problems = vec![format!("node {} {NO_QUORUM}", self.context.node)];
             proto::Health::Unavailable
         } else if problems.is_empty() {
             proto::Health::Healthy
@@ -97,12 +97,12 @@ impl AdminService {
     ) -> Result<proto::ListRoomsResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
+        let identity = Identity(request.page.unwrap_or_default().search);
         let matching = || {
-            applied
-                .state
-                .rooms
-                .values()
-                .filter(|room| pager.matches(&[room.name.as_str(), room.sid.as_str()]))
+            applied.state.rooms.values().filter(|room| {
+                pager.matches(&[room.name.as_str(), room.sid.as_str()])
+                    || room.participants.contains_key(&identity)
+            })
         };
         let rooms = matching().filter(|room| pager.is_after(&[room.name.as_str()]));
         let (rooms, next_page_token) = pager.take(rooms.map(|room| {

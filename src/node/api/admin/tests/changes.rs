@@ -127,3 +127,42 @@ async fn invalid_leader_transfers_and_node_additions_are_rejected() {
     assert!(added.message().contains("flotilla cluster join"));
     port.close().await;
 }
+
+#[tokio::test]
+async fn an_operator_mutes_a_track_but_cannot_unmute_it_by_default() {
+    let port = Port::open().await;
+    port.call().await;
+    let mut client = port.client().await;
+    let mute = |track: &str, unmute| proto::MuteTrackRequest {
+        room: "call".into(),
+        identity: "a".into(),
+        track: track.into(),
+        unmute,
+    };
+    client
+        .mute_track(mute("TR_1", false))
+        .await
+        .expect("is muted");
+    for (request, code) in [
+        (mute("TR_1", true), Code::FailedPrecondition),
+        (mute("TR_2", false), Code::NotFound),
+        (mute("", false), Code::InvalidArgument),
+    ] {
+        assert_eq!(
+            client
+                .mute_track(request)
+                .await
+                .expect_err("is refused")
+                .code(),
+            code
+        );
+    }
+    let request = proto::GetParticipantRequest {
+        room: "call".into(),
+        identity: "a".into(),
+        consistency: 0,
+    };
+    let publisher = client.get_participant(request).await.expect("exists");
+    assert!(publisher.get_ref().tracks[0].muted);
+    port.close().await;
+}
