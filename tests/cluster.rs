@@ -279,7 +279,7 @@ impl Node {
     /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// Kills the process and fails if it still runs after 15 s.
+    /// Kills the process and fails if it still runs after 45 s. A drain alone may take 30 s.
     pub fn terminate(&mut self) -> Result<()> {
         let Some(mut child) = self.process.take() else {
             return Ok(());
@@ -289,7 +289,7 @@ impl Node {
             .args(["-c", &format!("kill -TERM {pid}")])
             .stderr(Stdio::null())
             .status()?;
-        let deadline = Instant::now() + Duration::from_secs(15);
+        let deadline = Instant::now() + Duration::from_secs(45);
         while Instant::now() < deadline {
             if child.try_wait()?.is_some() {
                 return Ok(());
@@ -298,7 +298,7 @@ impl Node {
         }
         child.kill()?;
         child.wait()?;
-        bail!("node {} did not stop within 15 s of SIGTERM", self.id)
+        bail!("node {} did not stop within 45 s of SIGTERM", self.id)
     }
 
     fn answers(&self) -> bool {

@@ -194,6 +194,10 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
     for size in &options.sizes {
         let more = ["--size".to_owned(), size.to_string()];
         let validity = lab::reexec_bare(*size, &more).await?;
+        // A signal has ended the child, so the other sizes must not start.
+        if matches!(validity, Validity::Inconclusive(_)) {
+            return Ok(validity);
+        }
         let code = |validity: &Validity| match validity {
             Validity::Exit(Some(0)) | Validity::Passed => 0,
             Validity::Exit(Some(1)) => 2,
