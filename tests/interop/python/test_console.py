@@ -460,9 +460,10 @@ def test_console_pages_and_searches_2000_rooms_and_2000_viewers():
             while True:
                 for room in (await server.room.list_rooms(api.ListRoomsRequest())).rooms:
                     for identity, one in (await participants(cluster.url(1), room.name)).items():
-                        if one.tracks and room.num_participants > 5:
-                            request = api.MuteRoomTrackRequest(room=room.name, identity=identity, track_sid=one.tracks[0].sid, muted=True)
-                            await server.room.mute_published_track(request)
+                        if len(one.tracks) == 2 and room.num_participants > 5:
+                            for track in one.tracks:
+                                request = api.MuteRoomTrackRequest(room=room.name, identity=identity, track_sid=track.sid, muted=True)
+                                await server.room.mute_published_track(request)
                             return room.name
                 await asyncio.sleep(0.1)
 
@@ -508,7 +509,7 @@ def test_console_pages_and_searches_2000_rooms_and_2000_viewers():
 
     with Cluster.running(settings={"room": {"audience_after": 1}}, colocate=False) as cluster:
         urls = ",".join(cluster.url(node).replace("http", "ws") for node in (1, 2, 3))
-        options = f"livestream --size 2001 --video-kbps 0 --join-rate 50 --seconds 600 --url {urls} --api-key {KEY} --api-secret {SECRET}"
+        options = f"livestream --size 2001 --video-kbps 50 --seconds 600 --url {urls} --api-key {KEY} --api-secret {SECRET}"
         with subprocess.Popen([f"{binary()}-load", *options.split()], cwd=cluster.folder, stdout=subprocess.DEVNULL) as load:
             try:
                 asyncio.run(scenario())
