@@ -224,7 +224,7 @@ impl Hub {
 
     /// Removes a session that has ended.
     pub fn unregister(&self, room: &RoomName, sid: &ParticipantSid, inbox: &Inbox) {
-        self.lock().end_session(Instant::now(), room, sid, inbox);
+        self.change(|rooms, now| rooms.end_session(now, room, sid, inbox));
         self.shared.sessions_ended.fetch_add(1, Ordering::Release);
     }
 
@@ -373,8 +373,8 @@ impl Hub {
         self.lock().claim_reply(Instant::now(), name, sid)
     }
 
-    /// Ends the local session if its epoch is below `epoch`, and then signals `done`. Returns false
-    /// if this node has no such session.
+    /// Ends the local session if its epoch is below `epoch`, and then signals `done`. Returns its inbox,
+    /// if this node has such a session.
     #[must_use]
     pub fn release(
         &self,
@@ -382,7 +382,7 @@ impl Hub {
         sid: &ParticipantSid,
         epoch: Epoch,
         done: oneshot::Sender<()>,
-    ) -> bool {
+    ) -> Option<Inbox> {
         self.lock().release(name, sid, epoch, done)
     }
 }

@@ -103,6 +103,8 @@ pub enum ShardCommand {
         NodeId,
         oneshot::Sender<Vec<(Target, ConnectionSnapshot)>>,
     ),
+    /// Suspends the peer connections of the session with this inbox.
+    Suspend(Inbox),
     /// Adds a socket for another local address.
     Open(Box<Socket>),
 
@@ -544,6 +546,13 @@ impl Shard {
                 Ok(ShardCommand::Record(given)) => self.set_recorder(now, engine, *given),
                 Ok(ShardCommand::Detach(session, departure)) => {
                     self.detach(now, engine, session, departure)
+                }
+                Ok(ShardCommand::Suspend(inbox)) => {
+                    let session = self.sessions.iter().find(|(_, one)| one.1.is_same(&inbox));
+                    let suspended = true;
+                    for peer in session.into_iter().flat_map(|(key, _)| key.peers()) {
+                        engine.handle_command(now, Command::SetSuspended { peer, suspended });
+                    }
                 }
                 Ok(ShardCommand::Sample) => self.sample(now, engine),
                 Ok(ShardCommand::StartProxy(session, to, answer)) => {

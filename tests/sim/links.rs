@@ -457,7 +457,8 @@ impl World {
         let process = self.process(id);
         let served = process
             .rooms
-            .release(&room, &sid, Epoch(request.epoch), release_tx);
+            .release(&room, &sid, Epoch(request.epoch), release_tx)
+            .is_some();
         process.incoming_claims.push(IncomingClaim {
             from,
             id: number,

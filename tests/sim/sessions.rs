@@ -682,6 +682,7 @@ impl World {
         if let Some((connection, _)) = lingering {
             self.close_connection(id, client, connection);
         }
+        self.rooms_changed(id);
     }
 
     /// Fires session timeouts, closes lingering connections and sends queued data.

@@ -135,6 +135,8 @@ pub struct DropCounts {
 }
 
 struct LocalRoom {
+    /// Answers to empty replay requests, with their nodes. They wait for the sessions of moved participants to end.
+    postponed_ends: Vec<(NodeId, proto::ReplayEnd)>,
     /// The sessions of logged participants, and of clients that are joining.
     sessions: BTreeMap<ParticipantSid, LocalSession>,
     roster: Roster,
@@ -174,6 +176,7 @@ struct LocalRoom {
 impl Default for LocalRoom {
     fn default() -> Self {
         Self {
+            postponed_ends: Vec::new(),
             sessions: BTreeMap::new(),
             roster: Roster::default(),
             audience: None,
@@ -327,20 +330,17 @@ impl Rooms {
     }
 
     /// Tells the local session to end, because another node took over its participant at `epoch`.
-    /// The session signals `done` once it has ended. Returns false if there is no such session.
+    /// The session signals `done` once it has ended. Returns its inbox, if there is such a session.
     pub fn release(
         &mut self,
         name: &RoomName,
         sid: &ParticipantSid,
         epoch: Epoch,
         done: oneshot::Sender<()>,
-    ) -> bool {
-        let local = self.rooms.get(name);
-        let Some(session) = local.and_then(|local| local.sessions.get(sid)) else {
-            return false;
-        };
+    ) -> Option<Inbox> {
+        let session = self.rooms.get(name)?.sessions.get(sid)?;
         session.inbox.deliver(Message::Release(epoch, done));
-        true
+        Some(session.inbox.clone())
     }
 
     /// Registers a session before its join commits, so that it receives all later room events.
@@ -413,9 +413,11 @@ impl Rooms {
     pub fn unregister(&mut self, room: &RoomName, sid: &ParticipantSid) {
         if let Some(local) = self.rooms.get_mut(room) {
             local.sessions.remove(sid);
+            let postponed = std::mem::take(&mut local.postponed_ends);
             if !local.has_clients() && !self.state.rooms.contains_key(room) {
                 self.rooms.remove(room);
             }
+            self.end_replays_after_moved_sessions(room, postponed);
         }
     }
 

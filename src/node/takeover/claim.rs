@@ -5,7 +5,7 @@
 //! with their checkpoints. The room's homes report the last reliable data message that they
 //! received from the client.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use flotilla_control::takeover::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
@@ -19,9 +19,11 @@ use tokio::sync::oneshot;
 use tracing::info;
 
 use super::{SessionRef, Takeover};
+use crate::inbox::Inbox;
 use crate::mesh::Claims;
 use crate::mesh::proto::{ClaimReply, ClaimRequest, ProxyOffer};
 use crate::peers::Transports;
+use crate::shard::ShardCommand;
 
 /// Timeout for a takeover claim sent to a node of this region. If the previous home does not
 /// respond, its lease expires within this time.
@@ -260,6 +262,31 @@ impl Takeover {
         true
     }
 
+    /// Stops the media of a claimed session whose task is late. The lease does not, because this node still holds it.
+    fn suspend_late_session(
+        &self,
+        room: &RoomName,
+        sid: &ParticipantSid,
+        claimed: Epoch,
+        inbox: &Inbox,
+    ) {
+        let state = self.group.state();
+        let mut served = state
+            .rooms
+            .get(room)
+            .into_iter()
+            .flat_map(|room| room.participants.at(self.node));
+        // The session will ignore a claim that is not newer than itself.
+        if served.any(|one| one.sid == *sid && one.epoch >= claimed) {
+            return;
+        }
+        info!(participant = %sid, "suspending a claimed session that has not ended in time");
+        let shards = self.shards.get().and_then(Weak::upgrade);
+        for shard in shards.iter().flat_map(|shards| shards.handles()) {
+            shard.offer(ShardCommand::Suspend(inbox.clone()));
+        }
+    }
+
     fn local_reply(&self, room: &RoomName, sid: &ParticipantSid) -> ClaimReply {
         self.store
             .complete_reply(sid, self.hub.claim_reply(room, sid))
@@ -282,11 +309,13 @@ impl Claims for Takeover {
             self.close_restored(restored, Some(new_home)).await;
         }
         let (done, released) = oneshot::channel();
-        let served = self.hub.release(&room, &sid, epoch, done);
-        if served {
-            // Reply to the claim even if the local session does not end in time. The node's lease
-            // limits how long a stuck session can send.
-            let _ = tokio::time::timeout(RELEASE_TIMEOUT, released).await;
+        let session = self.hub.release(&room, &sid, epoch, done);
+        if let Some(inbox) = &session
+            && tokio::time::timeout(RELEASE_TIMEOUT, released)
+                .await
+                .is_err()
+        {
+            self.suspend_late_session(&room, &sid, epoch, inbox);
         }
         let mut proxy = self.store.take_offer(Instant::now(), &sid, new_home);
         if let Some(offer) = &proxy
@@ -296,7 +325,7 @@ impl Claims for Takeover {
             proxy = None;
         }
         ClaimReply {
-            served: served || restored.is_some(),
+            served: session.is_some() || restored.is_some(),
             proxy,
             ..self.local_reply(&room, &sid)
         }

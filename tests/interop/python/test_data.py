@@ -1,9 +1,16 @@
 """Data packets between nodes, with the Python SDK."""
 
 import asyncio
+import contextlib
+import ctypes
+import itertools
+import os
+import pathlib
+import socket
 import struct
 
 import pytest
+from balancer import Balancer
 from media import Client, together, until
 
 pytestmark = pytest.mark.no_colocation
@@ -100,5 +107,78 @@ def test_text_streams_and_rpc_cross_nodes(cluster, room):
                 destination_identity="two", method="double", payload="21"
             )
             assert answer == "42"
+
+    asyncio.run(scenario())
+
+
+@contextlib.contextmanager
+def stalled_sessions(node):
+    """Stops only the threads that run a node's sessions. The node keeps its lease, and its media threads run."""
+    seize, interrupt, detach, any_thread = 0x4206, 0x4207, 17, 0x40000000
+    ptrace = ctypes.CDLL(None).ptrace
+    tasks = pathlib.Path(f"/proc/{node.process.pid}/task").iterdir()
+    threads = [int(task.name) for task in tasks if (task / "comm").read_text() == "clients\n"]
+    assert threads
+    try:
+        for thread in threads:
+            assert ptrace(seize, thread, None, None) == ptrace(interrupt, thread, None, None) == 0
+            os.waitpid(thread, any_thread)
+        yield
+    finally:
+        for thread in threads:
+            ptrace(detach, thread, None, None)
+
+
+async def rtp_packets_to_clients(cluster, node):
+    """Counts what a node sends in 0.3 s, without RTCP (RFC 5761)."""
+    count, relay_ports = 0, {other.udp_port for other in cluster.nodes}
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP) as capture, contextlib.suppress(TimeoutError):
+        capture.setblocking(False)
+        async with asyncio.timeout(0.3):
+            while packet := await asyncio.get_running_loop().sock_recv(capture, 64):
+                source, destination = struct.unpack_from(">HH", packet, 20)
+                count += source == node.udp_port and destination not in relay_ports and packet[28] >> 6 == 2 and not 192 <= packet[29] < 224
+                await asyncio.sleep(0)
+    return count
+
+
+class CuttingBalancer(Balancer):
+    async def splice(self, reader, writer):
+        self.cut = writer.transport.abort
+        await super().splice(reader, writer)
+
+
+@pytest.mark.long
+def test_move_from_a_node_with_stalled_sessions_stops_its_media_and_keeps_messages_in_order(own_cluster, room):
+    cluster, former = own_cluster, own_cluster.node(2)
+
+    async def send(client):
+        for count in itertools.count():
+            await client.room.local_participant.publish_data(str(count), reliable=True)
+            await asyncio.sleep(0.05)
+
+    async def scenario():
+        balancer = CuttingBalancer([former.port])
+        await balancer.start()
+        anna, ben = Client(balancer.url, room, "anna"), Client(cluster.url(1), room, "ben")
+        async with together(anna, ben), together(Client(cluster.url(2), room, "carl"), auto_subscribe=False) as (carl,):
+            await carl.publish_tone(440)
+            await until(lambda: anna.hears("carl", 440), 20, "anna hears carl")
+            anna.tasks.append(asyncio.create_task(send(anna)))
+            await until(lambda: len(ben.data) > 20, 20, "the first messages")
+            assert await rtp_packets_to_clients(cluster, former)
+            balancer.open[former.port] += 1
+            balancer.add(cluster.node(3).port)
+            with stalled_sessions(former):
+                await asyncio.sleep(1)
+                balancer.cut()
+                await until(lambda: "first packet after a takeover" in cluster.node(3).log.read_text(), 10, "anna resumes")
+                late_packets = await rtp_packets_to_clients(cluster, former)
+                await asyncio.sleep(1.5)
+            await until(lambda: all(int(one.data[-1].data) > 120 for one in (ben, carl)), 30, "the later messages")
+            numbers = [[int(packet.data) for packet in one.data[:100]] for one in (ben, carl)]
+            missing = [len(set(range(100)) - set(received)) for received in numbers]
+            assert (late_packets, missing) == (0, [0, 0])
+            assert numbers == [list(range(100))] * 2
 
     asyncio.run(scenario())

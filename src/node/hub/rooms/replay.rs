@@ -331,6 +331,7 @@ impl Rooms {
     /// Keeps a sender's messages in order when it moves. Call it before a message from `origin` is
     /// dispatched. After a gap, the missing messages may still be on the link from a previous home.
     /// The sessions then wait for that node's answer to an empty replay request, which uses the same link.
+    /// The messages may also be in the inbox of the sender's previous session, on that node or on this one.
     pub(super) fn await_previous_homes(
         &mut self,
         name: &RoomName,
@@ -355,8 +356,12 @@ impl Rooms {
             return;
         }
         self.last_request_id += 1;
+        let has_own_session = local.sessions.contains_key(sender);
+        let mut own_ends = Vec::new();
         let records = previous.iter().filter_map(|node| self.state.node(*node));
-        for record in records.filter(|record| record.id != self.node && !record.state.is_lost()) {
+        for record in records
+            .filter(|record| (record.id != self.node || has_own_session) && !record.state.is_lost())
+        {
             for (sid, session) in local.sessions.iter_mut().filter(|(sid, _)| *sid != sender) {
                 let request = proto::ReplayRequest {
                     room: name.0.clone(),
@@ -366,15 +371,20 @@ impl Rooms {
                     ..Default::default()
                 };
                 let pending = (record.boot, request.request_id);
-                self.outgoing.push(Outgoing::new(
-                    &self.state,
-                    record.id,
-                    Body::ReplayRequest(request),
-                    true,
-                ));
+                if record.id == self.node {
+                    own_ends.push((record.id, end_of(request)));
+                } else {
+                    self.outgoing.push(Outgoing::new(
+                        &self.state,
+                        record.id,
+                        Body::ReplayRequest(request),
+                        true,
+                    ));
+                }
                 session.update_replay_requests(|open| open.extend([(record.id, pending)]));
             }
         }
+        self.end_replays_after_moved_sessions(name, own_ends);
     }
 
     /// Handles a replay request: sends the missing messages, then the end marker.
@@ -385,6 +395,9 @@ impl Rooms {
         request: proto::ReplayRequest,
     ) {
         let name = RoomName(request.room.clone());
+        if request.identity.is_empty() {
+            return self.end_replays_after_moved_sessions(&name, vec![(from, end_of(request))]);
+        }
         let state = Arc::clone(&self.state);
         let present = state.rooms.get(&name).and_then(|room| {
             let identity = Identity(request.identity.clone());
@@ -397,11 +410,7 @@ impl Rooms {
             self.replay_cached(now, &name, moved, NodeId(request.former), Some(&has));
         }
 
-        let end = Body::ReplayEnd(proto::ReplayEnd {
-            room: request.room,
-            sid: request.sid,
-            request_id: request.request_id,
-        });
+        let end = Body::ReplayEnd(end_of(request));
         self.outgoing.push(Outgoing::new(&state, from, end, true));
     }
 
@@ -567,6 +576,14 @@ impl Rooms {
     /// Returns the cache key for messages from the current process incarnation of `node`.
     pub(super) fn origin(&self, node: NodeId) -> Origin {
         (node, boot_of(&self.state, node))
+    }
+}
+
+fn end_of(request: proto::ReplayRequest) -> proto::ReplayEnd {
+    proto::ReplayEnd {
+        room: request.room,
+        sid: request.sid,
+        request_id: request.request_id,
     }
 }
 

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 
 use flotilla_model::id::{BootId, NodeId, ParticipantSid, RoomName};
 
-use super::{LocalSession, Rooms};
+use super::replay::boot_of;
+use super::{LocalSession, Outgoing, Rooms};
 use crate::inbox::Message;
-use crate::mesh::proto;
+use crate::mesh::{Body, proto};
 
 /// The latest unanswered replay request per node, as the node's boot id and the request id.
 pub(super) type ReplayRequests = BTreeMap<NodeId, (BootId, u64)>;
@@ -29,6 +30,40 @@ impl LocalSession {
 }
 
 impl Rooms {
+    /// Whether the session of a participant that has moved away still runs. Its inbox may hold acknowledged messages.
+    fn has_moved_session(&self, name: &RoomName) -> bool {
+        let Some((local, room)) = self.rooms.get(name).zip(self.state.rooms.get(name)) else {
+            return false;
+        };
+        local.sessions.iter().any(|(sid, session)| {
+            let participant = room.participants.get(&session.identity);
+            session.joined
+                && participant.is_some_and(|one| one.sid == *sid && one.home != self.node)
+        })
+    }
+
+    /// Sends each end marker to its node, once no session of a moved participant can send further messages.
+    pub(super) fn end_replays_after_moved_sessions(
+        &mut self,
+        name: &RoomName,
+        ends: Vec<(NodeId, proto::ReplayEnd)>,
+    ) {
+        if !ends.is_empty()
+            && self.has_moved_session(name)
+            && let Some(local) = self.rooms.get_mut(name)
+        {
+            return local.postponed_ends.extend(ends);
+        }
+        for (to, end) in ends {
+            if to == self.node {
+                self.complete_replay_request(to, boot_of(&self.state, to), end);
+            } else {
+                self.outgoing
+                    .push(Outgoing::new(&self.state, to, Body::ReplayEnd(end), true));
+            }
+        }
+    }
+
     /// Marks a replay request to node `from` as complete. If that node has restarted since the
     /// request, it had nothing to replay, so its response is ignored. The request then stays open
     /// until the restart is committed through Raft.

@@ -34,6 +34,15 @@ fn respond(from: u64, sender: &mut Rooms, two: &mut Rooms) {
     deliver_outgoing(from, sender, &mut [(2, two)], |_| true);
 }
 
+/// Delivers the messages between three nodes, and their answers.
+fn exchange(now: Instant, nodes: &mut [Rooms; 3]) {
+    for from in [1, 2, 3].repeat(3) {
+        for out in nodes[from - 1].take_outgoing() {
+            nodes[out.to.0 as usize - 1].receive(now, inbound(from as u64, out.body));
+        }
+    }
+}
+
 /// Delivers node 1's outgoing messages to node 2, as if process incarnation `boot` had sent them.
 fn respond_as_boot(boot: u64, one: &mut Rooms, two: &mut Rooms) {
     for out in one.take_outgoing() {
@@ -166,4 +175,36 @@ async fn receiver_waits_for_a_senders_previous_home_if_its_new_home_overtakes_it
         received(&mut ben),
         [Pending(true), Data(2), Data(1), Pending(false)]
     );
+}
+
+#[tokio::test]
+async fn receivers_wait_until_a_moved_senders_previous_session_has_emptied_its_inbox() {
+    use Received::{Data, Pending};
+    // Anna moves from node 1 to node 3. Ben is on her previous home, or on another node.
+    for home in [1, 2] {
+        let now = Instant::now();
+        let (mut world, mut nodes) = three_nodes(&[("anna", 2), ("ben", 3)]);
+        let room = "r".into();
+        let sid = "PA_anna".into();
+        let mut ben = adopt_ben(&mut nodes[home - 1]);
+        assert!(nodes[0].register_adopting(now, &room, &sid, &"anna".into(), &Inbox::new().0));
+        for (identity, to) in [("anna", 1), ("ben", home as u64), ("anna", 3)] {
+            let moves = vec![world.to(identity, to)];
+            let moved = world.apply(Command::Rehome { moves });
+            for rooms in &mut nodes {
+                rooms.dispatch_change(now, WALL, &moved);
+            }
+            exchange(now, &mut nodes);
+        }
+        received(&mut ben);
+
+        send_data(&mut nodes[2], now, message("anna", 2, &[]));
+        exchange(now, &mut nodes);
+        assert_eq!(received(&mut ben), [Pending(true), Data(2)], "node {home}");
+
+        send_data(&mut nodes[0], now, message("anna", 1, &[]));
+        nodes[0].unregister(&room, &sid);
+        exchange(now, &mut nodes);
+        assert_eq!(received(&mut ben), [Data(1), Pending(false)], "node {home}");
+    }
 }
