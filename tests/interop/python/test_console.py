@@ -492,7 +492,7 @@ def test_console_pages_and_searches_2000_rooms_and_2000_viewers():
                 assert [name for name in await read_pages(console, "#rooms") if name.startswith("room-")] == names
             with timed("a search for a room"):
                 await console.page.get_by_role("searchbox").fill("room-1234")
-                await console.has(1, "#rooms tbody tr")
+                await expect(console.page.locator("#rooms td:first-child")).to_have_text(["room-1234"])
             with timed("the first page of viewers"):
                 await console.open("room", room=room)
                 await console.has(25, "#viewers tbody tr")
