@@ -122,10 +122,21 @@ pub(super) async fn unread_replies(nodes: &[Target], time: Duration) -> Result<V
 const STALLED_PER_NODE: u32 = 6;
 /// Timeout for the pong of a client that reads.
 const PONG_TIMEOUT: Duration = Duration::from_secs(3);
+/// These clients open no peer connection, so their sessions fail after about 15 s. Each round has new ones.
+const STALL_ROUND_MAX: Duration = Duration::from_secs(10);
 
 /// Stalls clients of one room through two nodes, of which at least one forwards them. Fails if another
 /// client of these nodes then waits for a pong.
 pub(super) async fn forwarded_stalls(nodes: &[Target], time: Duration) -> Result<Vec<String>> {
+    let rounds = time.div_duration_f64(STALL_ROUND_MAX).ceil() as u32;
+    let mut results = Vec::new();
+    for round in 0..rounds {
+        results.extend(stall_room(nodes, &format!("stalled-{round}"), time / rounds).await?);
+    }
+    Ok(results)
+}
+
+async fn stall_room(nodes: &[Target], room: &str, time: Duration) -> Result<Vec<String>> {
     const PAYLOAD: &[u8] = b"a ping of the reader";
     let sent = Counter::default();
     let mut readers = Vec::new();
@@ -133,7 +144,7 @@ pub(super) async fn forwarded_stalls(nodes: &[Target], time: Duration) -> Result
     for (index, node) in nodes.iter().take(2).enumerate() {
         for number in 0..=STALLED_PER_NODE {
             let token = token::join(
-                "stalled",
+                room,
                 &format!("client-{index}-{number}"),
                 &json!({ "canPublish": false }),
             );

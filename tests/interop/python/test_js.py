@@ -102,7 +102,7 @@ def run_demo(tmp_path, name, *arguments):
             name,
             400,
             FLOTILLA_BIN=str(binary()),
-            FLOTILLA_ADMIN_ADDRESS=re.search(r"admin (\S+)", pathlib.Path(log.name).read_text()).group(1),
+            FLOTILLA_ADMIN_ADDRESS=re.search(r"admin (\S+:\d+)", pathlib.Path(log.name).read_text()).group(1),
             FLOTILLA_DEMO_URL=url,
             FLOTILLA_ARTEFACTS=str(ROOT / "artifacts"),
             FLOTILLA_PYTHON=sys.executable,
