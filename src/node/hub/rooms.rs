@@ -135,7 +135,7 @@ pub struct DropCounts {
 }
 
 struct LocalRoom {
-    /// Answers to empty replay requests, with their nodes. They wait for the sessions of moved participants to end.
+    /// End markers of replays, with their nodes. They wait for the sessions of moved participants to end.
     postponed_ends: Vec<(NodeId, proto::ReplayEnd)>,
     /// The sessions of logged participants, and of clients that are joining.
     sessions: BTreeMap<ParticipantSid, LocalSession>,

@@ -319,12 +319,18 @@ impl Mesh for MeshService {
     }
 
     async fn claim(&self, request: Request<ClaimRequest>) -> Result<Response<ClaimReply>, Status> {
-        let claims = &self.shared.config.claims;
+        let claims = Arc::clone(&self.shared.config.claims);
         let mut first = request.into_inner();
-        let batch = std::mem::take(&mut first.batch).into_iter();
-        let batch = join_all(batch.map(|request| claims.claim(request)));
-        let (reply, batch) = tokio::join!(claims.claim(first), batch);
-        Ok(Response::new(ClaimReply { batch, ..reply }))
+        // The new home proceeds after its timeout, so a cancelled claim must still stop the session.
+        let answering = tokio::spawn(async move {
+            let batch = std::mem::take(&mut first.batch).into_iter();
+            let batch = join_all(batch.map(|request| claims.claim(request)));
+            let (reply, batch) = tokio::join!(claims.claim(first), batch);
+            Response::new(ClaimReply { batch, ..reply })
+        });
+        answering
+            .await
+            .map_err(|error| Status::internal(error.to_string()))
     }
 
     type TunnelStream =

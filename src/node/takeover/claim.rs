@@ -263,27 +263,26 @@ impl Takeover {
     }
 
     /// Stops the media of a claimed session whose task is late. The lease does not, because this node still holds it.
-    fn suspend_late_session(
+    async fn suspend_late_session(
         &self,
         room: &RoomName,
         sid: &ParticipantSid,
         claimed: Epoch,
         inbox: &Inbox,
     ) {
-        let state = self.group.state();
-        let mut served = state
-            .rooms
-            .get(room)
-            .into_iter()
-            .flat_map(|room| room.participants.at(self.node));
+        let is_outdated = self.group.state().rooms.get(room).is_some_and(|room| {
+            let mut served = room.participants.at(self.node);
+            served.any(|one| one.sid == *sid && one.epoch >= claimed)
+        });
         // The session will ignore a claim that is not newer than itself.
-        if served.any(|one| one.sid == *sid && one.epoch >= claimed) {
+        if is_outdated {
             return;
         }
         info!(participant = %sid, "suspending a claimed session that has not ended in time");
-        let shards = self.shards.get().and_then(Weak::upgrade);
-        for shard in shards.iter().flat_map(|shards| shards.handles()) {
-            shard.offer(ShardCommand::Suspend(inbox.clone()));
+        if let Some(shards) = self.shards.get().and_then(Weak::upgrade) {
+            for shard in shards.handles() {
+                shard.send(ShardCommand::Suspend(inbox.clone())).await;
+            }
         }
     }
 
@@ -315,7 +314,7 @@ impl Claims for Takeover {
                 .await
                 .is_err()
         {
-            self.suspend_late_session(&room, &sid, epoch, inbox);
+            self.suspend_late_session(&room, &sid, epoch, inbox).await;
         }
         let mut proxy = self.store.take_offer(Instant::now(), &sid, new_home);
         if let Some(offer) = &proxy

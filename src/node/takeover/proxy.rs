@@ -5,7 +5,7 @@
 //! sends the offer in its reply to the claim. The new home can then restore the connections without
 //! waiting for the ICE restart.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot};
 use flotilla_model::id::{NodeId, ParticipantSid};
@@ -19,9 +19,6 @@ use crate::clock::wall_clock_ms;
 use crate::mesh::proto;
 use crate::shard::ShardCommand;
 
-/// Timeout for the shard to start forwarding a client's packets to the new home.
-const START_TIMEOUT: Duration = Duration::from_millis(100);
-
 /// Makes the shard close a session's peer connections and forward the client's packets to the new
 /// home. Returns the connection snapshots. By then, every data message received on those
 /// connections is in the session's inbox.
@@ -34,8 +31,8 @@ pub(crate) async fn start(
         .shard
         .send(ShardCommand::StartProxy(session.key, new_home, reply))
         .await;
-    let snapshots = tokio::time::timeout(START_TIMEOUT, snapshots).await;
-    snapshots.ok().and_then(Result::ok).unwrap_or_default()
+    // No timeout: a late shard still acknowledges the messages, so the session must stay to forward them.
+    snapshots.await.unwrap_or_default()
 }
 
 impl Takeover {

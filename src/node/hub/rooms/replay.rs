@@ -410,8 +410,16 @@ impl Rooms {
             self.replay_cached(now, &name, moved, NodeId(request.former), Some(&has));
         }
 
-        let end = Body::ReplayEnd(end_of(request));
-        self.outgoing.push(Outgoing::new(&state, from, end, true));
+        let end = end_of(request);
+        match self.rooms.get_mut(&name) {
+            // A marker also ends the session's earlier requests, so it must not overtake a postponed one.
+            Some(local) if !local.postponed_ends.is_empty() => {
+                local.postponed_ends.push((from, end))
+            }
+            _ => self
+                .outgoing
+                .push(Outgoing::new(&state, from, Body::ReplayEnd(end), true)),
+        }
     }
 
     /// Called after this node has missed committed changes. Replays cached data messages to the

@@ -202,6 +202,18 @@ async fn receivers_wait_until_a_moved_senders_previous_session_has_emptied_its_i
         exchange(now, &mut nodes);
         assert_eq!(received(&mut ben), [Pending(true), Data(2)], "node {home}");
 
+        let later = proto::ReplayRequest {
+            room: "r".into(),
+            sid: "PA_ben".into(),
+            identity: "ben".into(),
+            ..Default::default()
+        };
+        nodes[0].receive(now, inbound(3, Body::ReplayRequest(later)));
+        assert!(
+            nodes[0].take_outgoing().is_empty(),
+            "a later marker waits too"
+        );
+
         send_data(&mut nodes[0], now, message("anna", 1, &[]));
         nodes[0].unregister(&room, &sid);
         exchange(now, &mut nodes);
