@@ -6,9 +6,10 @@ import sys
 import time
 
 import pytest
+from balancer import Balancer
 from driver import PYTHON, Agent
 from livekit import rtc
-from media import Client, together, until
+from media import Client, together, token, until
 
 pytestmark = pytest.mark.no_colocation
 
@@ -62,6 +63,31 @@ def test_stopped_publisher_is_lost_on_another_node_until_it_continues(cluster, r
                 publisher.process.send_signal(signal.SIGCONT)
                 await reaches(levels, "publisher", EXCELLENT, 60)
                 assert LOST not in levels["listener"] and not listener.named("participant_disconnected")
+        finally:
+            publisher.process.send_signal(signal.SIGCONT)
+            await publisher.end()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_voice_that_stops_after_a_takeover_is_lost(own_cluster, room):
+    async def scenario():
+        publisher = Agent("publisher", [sys.executable, PYTHON / "agent.py"])
+        listener = Client(own_cluster.url(2), room, "listener")
+        levels, balancer = record_qualities(listener), Balancer([own_cluster.node(1).port])
+        await asyncio.gather(publisher.start(), balancer.start())
+        try:
+            async with together(listener):
+                since = await publisher.send("join", url=balancer.url, token=token(room, "publisher"), hears=None, pause=200, camera=False)
+                await reaches(levels, "publisher", EXCELLENT, 30)
+                await publisher.event("joined", since)
+                balancer.add(own_cluster.node(3).port)
+                own_cluster.node(1).kill()
+                await publisher.event("reconnected", since)
+                assert LOST not in levels["publisher"] and not listener.named("participant_disconnected")
+                publisher.process.send_signal(signal.SIGSTOP)
+                await reaches(levels, "publisher", LOST, 12)
         finally:
             publisher.process.send_signal(signal.SIGCONT)
             await publisher.end()

@@ -53,7 +53,10 @@ impl Track {
     /// Forgets what the publisher was asked for, because a previous home asked it. The publisher
     /// then learns each wanted quality at once.
     pub fn forget_reported_qualities(&mut self) {
-        self.wanted = [Quality::Off; 2].map(DesiredQuality::new);
+        // Audio is never asked for again, so it would count as paused for good.
+        if self.kind == Kind::Video {
+            self.wanted = [Quality::Off; 2].map(DesiredQuality::new);
+        }
     }
 
     /// Returns a bitmask of the layers to request until the upstream node reports the active ones.

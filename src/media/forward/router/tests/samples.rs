@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use flotilla_model::media::ConnectionQuality;
 use flotilla_model::track::{Kind, Quality};
 
 use super::clients::{Publisher, Subscriber};
@@ -152,6 +153,19 @@ fn publisher_that_never_reaches_its_new_home_is_silent() {
     for is_silent in [false, true] {
         world.run_ms(3_000);
         assert_eq!(take(&mut world)[0].measured.is_silent, is_silent);
+    }
+}
+
+#[test]
+fn publisher_that_stops_after_a_resume_is_lost() {
+    for mut world in [voice(), video()] {
+        world.nodes[0].router.peer_resumed(world.now, PeerId(1));
+        world.run_ms(1_000);
+        world.publishers.remove(&PeerId(1));
+        world.run_ms(7_000);
+        let [uplink, ..] = take(&mut world);
+        assert_eq!(uplink.quality, Some(ConnectionQuality::LOST));
+        assert!(uplink.measured.is_silent);
     }
 }
 
