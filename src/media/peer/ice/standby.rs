@@ -150,7 +150,7 @@ impl StandbyTable {
     /// Handles a check that belongs to no peer connection.
     ///
     /// # Errors
-    /// [`Discard::UnknownPeer`] for unknown credentials. Such a check gets no answer.
+    /// [`Discard::UnknownPeer`] for unknown credentials or a proxied UDP path. Such a check gets no answer.
     pub(crate) fn handle_check(
         &mut self,
         now: Instant,
@@ -159,6 +159,11 @@ impl StandbyTable {
         transmits: &mut TransmitQueue,
     ) -> Result<(), Discard> {
         let ufrag = request_ufrag(bytes).ok_or(Discard::Malformed)?;
+        // The previous home forwards checks before this node has restored the connection.
+        // They belong to the client's selected pair, so a refusal would fail its connection.
+        if matches!(from.kind, PathKind::Proxied { .. }) && !from.kind.is_connection() {
+            return Err(Discard::UnknownPeer);
+        }
         let is_direct = matches!(from.kind, PathKind::Udp(_));
         let Some(session) = self
             .by_ufrag
@@ -319,6 +324,24 @@ mod tests {
             "error responses"
         );
         assert_eq!(table.remove(ID), Some(address(7, 2)));
+    }
+
+    #[test]
+    fn check_that_the_previous_home_forwards_is_not_refused() {
+        let now = crate::test_epoch();
+        let mut table = StandbyTable::default();
+        let queue = &mut TransmitQueue::new(1024);
+        table.insert(now, ID, checkpoint(), queue);
+        let from = Path::new(
+            checkpoint().client,
+            PathKind::Proxied { proxy: 0, local: 0 },
+        );
+        let check = Check::new(&credentials("ours"), true).bytes();
+        assert_eq!(
+            table.handle_check(now, from, &check, queue),
+            Err(Discard::UnknownPeer)
+        );
+        assert!(queue.is_empty());
     }
 
     #[test]
