@@ -261,7 +261,9 @@ impl Observations {
             .flat_map(|probe| probe.data.clone())
             .collect();
         let span = |fault: &Fault| (fault.at, fault.recovered);
-        let spans: Vec<(u64, u64)> = faults.iter().map(span).collect();
+        // Calls continue during a rolling restart, so its length excuses no silence.
+        let is_outage = |fault: &&Fault| fault.class != FaultClass::RollingRestart;
+        let outages: Vec<(u64, u64)> = faults.iter().filter(is_outage).map(span).collect();
         let loses_power = |fault: &&Fault| {
             matches!(
                 fault.class,
@@ -280,7 +282,7 @@ impl Observations {
             revocation::check(operations, &self.forwarded, &cuts),
             leak::check(&self.before, &self.after),
             self.wire(),
-            media::check_silence(&streams, &spans),
+            media::check_silence(&streams, &outages),
         ];
         if let Some(left) = &self.left {
             results[6].violated(left.clone());
