@@ -206,7 +206,7 @@ rolling-upgrade: need-root setup build ## upgrade and roll back during a call, t
 	tests/previous.sh $(TARGET)/previous $(OLD)
 	$(TARGET)/debug/chaos rolling-upgrade --old $(TARGET)/previous/flotilla --back $(UPGRADE_ARGS)
 
-chaos: need-root+go setup build ## inject every kind of fault; one hour
+chaos: need-root+go setup build ## inject every kind of fault; about two hours
 	$(TARGET)/debug/chaos matrix $(CHAOS_ARGS)
 
 chaos-smoke: need-root+go setup build ## inject kills, pauses and partitions; two minutes
