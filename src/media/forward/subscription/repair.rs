@@ -54,6 +54,8 @@ pub(super) struct LossState {
     pub(super) late: i64,
     /// Unsent packets that no report has missed yet, as a negative number. Each report halves the older ones.
     carry: i64,
+    /// Up to `report`, no packet after this one was unsent or late.
+    gaps_up_to: u64,
     report: Option<Report>,
 }
 
@@ -229,7 +231,12 @@ impl Subscription {
         let sent = u32::from(expected).saturating_sub(unsent);
         let missing = u32::try_from(block.packets_lost - before.block.packets_lost).unwrap_or(0);
         let beyond_gaps = self.cold.losses.carry + i64::from(missing) - i64::from(unsent);
-        let has_gaps = unsent > 0 || late > 0 || self.cold.losses.carry < 0;
+        if unsent > 0 || late > 0 {
+            self.cold.losses.gaps_up_to = self.last_sent;
+        }
+        // Reports lag behind the stream, so a gap may show several reports later.
+        let has_gaps = extend_16(before.last_sent, before.block.highest_sequence as u16)
+            < self.cold.losses.gaps_up_to;
         self.cold.losses.carry =
             beyond_gaps.clamp(self.cold.losses.carry / 2 - i64::from(unsent), 0);
         let reported = match self.cold.counts.nacks {

@@ -11,6 +11,7 @@ use crate::receive::nack::Origin;
 use crate::receive::stream::{Arrival, SequenceNumber};
 use crate::rtp::extension::ForwardedExtensions;
 use crate::rtp::packet::Header;
+use crate::rtp::rtcp::ReportBlock;
 
 #[derive(Default)]
 struct Recorder(Vec<Vec<u8>>);
@@ -231,4 +232,31 @@ fn sequence_numbers_stay_contiguous_across_a_pause() {
         .map(|bytes| Header::parse(bytes).expect("well formed").timestamp)
         .collect();
     assert!(timestamps[1] > timestamps[0]);
+}
+
+#[test]
+fn gap_of_an_earlier_hop_is_no_loss_in_a_report_that_lags() {
+    let mut fixture = Fixture::new(None);
+    fixture.subscription.cold.counts.nacks = 1;
+    fixture.receive(100, &KEY);
+    // Each row: the packets forwarded, the report that arrives next, and the loss counted so far.
+    for (forwarded, (highest_sequence, packets_lost), lost) in [
+        (&[][..], (100, 0), 0),
+        (&[102], (102, 1), 0),
+        (&[101, 103, 104, 106], (103, 0), 0),
+        (&[], (104, 0), 0),
+        (&[], (106, 1), 0),
+        (&[107, 108], (108, 2), 1),
+    ] {
+        for sequence in forwarded {
+            fixture.receive(*sequence, &DELTA);
+        }
+        fixture.subscription.record_report(ReportBlock {
+            highest_sequence,
+            packets_lost,
+            ..ReportBlock::default()
+        });
+        let counted = fixture.subscription.cold.counts.lost;
+        assert_eq!(counted, lost, "{highest_sequence}");
+    }
 }
