@@ -312,6 +312,21 @@ impl Node {
     }
 }
 
+/// Returns the lines of a node's log that report a panic. A panic of sled is left out if the node
+/// answers it by refusing its data directory, which is the required result for a damaged one.
+#[must_use]
+pub fn panics(log: &str) -> Vec<&str> {
+    let mut found: Vec<&str> = Vec::new();
+    for line in log.lines().filter(|line| line.contains("panicked")) {
+        let is_refusal = line.starts_with("flotilla: the data directory ")
+            && found.pop_if(|last| last.contains("/sled-")).is_some();
+        if !is_refusal {
+            found.push(line);
+        }
+    }
+    found
+}
+
 /// A test cluster with one or more regions.
 pub struct Cluster {
     /// The nodes. Node `n` has index `n - 1`.
@@ -572,7 +587,7 @@ impl Cluster {
         }
         for node in &self.nodes {
             let log = node.log();
-            let panic = log.lines().find(|line| line.contains("panicked"));
+            let panic = panics(&log).into_iter().next();
             ensure!(
                 panic.is_none(),
                 "node {}: {}",

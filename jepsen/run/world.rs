@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::cluster::{Cluster, NodeSpec, spread, wait};
+use testkit::cluster::{Cluster, NodeSpec, panics, spread, wait};
 use testkit::disk::DiskSet;
 
 use crate::api::{Api, CallOutcome};
@@ -452,9 +452,8 @@ impl World {
         let nodes = self.cluster.nodes.iter();
         nodes
             .flat_map(|node| {
-                let log = node.log();
-                let lines = log.lines().filter(|line| line.contains("panicked"));
-                lines
+                panics(&node.log())
+                    .into_iter()
                     .map(|line| format!("node {}: {line}", node.id))
                     .collect::<Vec<_>>()
             })
@@ -485,5 +484,25 @@ impl World {
     pub(crate) fn stop(self) -> Result<()> {
         let Self { cluster, .. } = self;
         cluster.stop()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::panics;
+
+    #[test]
+    fn only_a_panic_of_sled_that_ends_in_a_refusal_is_expected() {
+        let sled = "thread 'flotilla' panicked at src/sled-0.34.7/src/lib.rs:1:1:";
+        let own = "thread 'flotilla' panicked at storage/lib.rs:1:1:";
+        let refusal = "flotilla: the data directory data: it panicked";
+        for (log, count) in [
+            (&[sled, refusal][..], 0),
+            (&[sled], 1),
+            (&[sled, sled, refusal], 1),
+            (&[own, refusal], 2),
+        ] {
+            assert_eq!(panics(&log.join("\n")).len(), count, "{log:?}");
+        }
     }
 }
