@@ -180,3 +180,6 @@ impl Sessions {
         may_write
     }
 }
+
+#[cfg(test)]
+mod tests;

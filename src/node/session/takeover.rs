@@ -134,6 +134,17 @@ impl Sessions {
         participant: Arc<Participant>,
     ) -> Option<Inbox> {
         let (inbox, receiver) = Inbox::new();
+        let room = RoomName(connect.claims.video.as_ref()?.room.clone());
+        let sid = participant.sid.clone();
+        if !self
+            .hub
+            .register_adopting(&room, &sid, &participant.identity, &inbox)
+        {
+            return None;
+        }
+        // The inbox gets only later events, and the log may have moved the participant since the lookup.
+        let current = self.find_here(&connect).filter(|one| one.sid == sid);
+        let participant = current.unwrap_or(participant);
         let client = participant.client.clone();
         let former = participant.home;
         let former_epoch = participant.epoch;
@@ -149,14 +160,6 @@ impl Sessions {
             Link::Http(Default::default())
         };
         let session = Session::adopt(now, self.adopting(connect, participant));
-        let room = session.room();
-        let sid = session.sid();
-        if !self
-            .hub
-            .register_adopting(room, sid, session.identity(), &inbox)
-        {
-            return None;
-        }
         info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
         let mut task = Task::new(self, session, &client, inbox.clone(), link);
         task.shard = self.shards.assign(task.session.room(), shard);

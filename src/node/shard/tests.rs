@@ -8,7 +8,7 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-fn start() -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
+pub(crate) fn start() -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
     let metrics = Metrics::new(NodeId(1)).expect("metrics");
     let certificate = Arc::new(Certificate::generate().expect("a certificate"));
     let config = EngineConfig::new(NodeId(1), BootId(1), [7; 32], certificate, vec![], [0; 32]);

@@ -1,0 +1,86 @@
+//! Tests of session starts that race with the Raft log.
+
+use std::time::Duration;
+
+use flotilla_model::id::{BootId, NodeId};
+use flotilla_raft::{Channels, Tls};
+use flotilla_signal::connect::{JoinParameters, Reconnect};
+use flotilla_signal::token::{Claims, Keys};
+
+use super::*;
+use crate::api::admin::fixture::Port;
+use crate::budget::WriteRate;
+use crate::clock::wait_until;
+use crate::mesh::{LocalNode, Mesh};
+
+fn sessions(node: NodeId, port: &Port) -> Arc<Sessions> {
+    let (shards, _, metrics) = crate::shard::tests::start();
+    let own = LocalNode {
+        node,
+        boot: BootId(1),
+        cluster_id: String::new(),
+        config_hash: [0; 32],
+    };
+    let channels = Channels::new(Tls::from_secrets("secret", &[]));
+    let hub = Hub::new(
+        node,
+        Mesh::new(own, channels, metrics.clone()),
+        metrics.clone(),
+    );
+    let (group, history) = (port.group.clone(), port.takeovers.clone());
+    let takeover = Takeover::new(node, group.clone(), hub.clone(), "secret".into(), history);
+    let audience = Audience::new(node, group.clone(), hub.clone(), metrics.clone());
+    let unlimited = WriteRate {
+        changes: 0,
+        bytes: 0,
+    };
+    let writes = WriteRates {
+        session: unlimited,
+        api: unlimited,
+        commit_delay: Duration::ZERO,
+    };
+    let config = Arc::new(SessionConfig::new(node, Keys::new(Vec::new())));
+    Sessions::new(
+        (config, writes),
+        group,
+        hub,
+        Arc::new(shards),
+        (takeover, audience),
+        metrics,
+    )
+}
+
+#[tokio::test]
+async fn resume_proceeds_if_the_log_moves_its_participant_after_the_lookup() {
+    let port = Port::open().await;
+    port.call().await;
+    let sessions = sessions(NodeId(2), &port);
+    let mut claims = Claims {
+        sub: "a".into(),
+        ..Claims::default()
+    };
+    let grant = claims.video.get_or_insert_default();
+    (grant.room, grant.room_join) = ("call".into(), true);
+    let parameters = JoinParameters {
+        reconnect: Some(Reconnect {
+            sid: None,
+            reason: 0,
+        }),
+        ..JoinParameters::default()
+    };
+    let connect = Connect { claims, parameters };
+    let find = || sessions.find_here(&connect).expect("is in the room");
+
+    let stale = find();
+    port.lose_node_1().await;
+    let moved = find();
+    assert_eq!((stale.home, moved.home), (NodeId(1), NodeId(2)));
+    assert!(sessions.adopt(connect.clone(), stale).is_some());
+
+    let has_committed = wait_until(Duration::from_secs(10), || find().epoch > moved.epoch).await;
+    assert!(
+        has_committed,
+        "the session waits for an event that has passed"
+    );
+    port.close().await;
+}
