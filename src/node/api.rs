@@ -235,3 +235,6 @@ fn text(status: u16, text: impl Into<String>) -> Response {
     let retry = (status == StatusCode::SERVICE_UNAVAILABLE).then_some([(header::RETRY_AFTER, "5")]);
     (status, retry, text.into()).into_response()
 }
+
+#[cfg(test)]
+mod tests;

@@ -180,6 +180,3 @@ impl Sessions {
         may_write
     }
 }
-
-#[cfg(test)]
-mod tests;

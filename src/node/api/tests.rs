@@ -1,17 +1,22 @@
-//! Tests of session starts that race with the Raft log.
+//! Tests of resumes that race with the Raft log.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::{Channels, Tls};
-use flotilla_signal::connect::{JoinParameters, Reconnect};
+use flotilla_signal::config::SessionConfig;
+use flotilla_signal::connect::{Connect, JoinParameters, Reconnect};
 use flotilla_signal::token::{Claims, Keys};
 
-use super::*;
 use crate::api::admin::fixture::Port;
-use crate::budget::WriteRate;
+use crate::audience::Audience;
+use crate::budget::{WriteRate, WriteRates};
 use crate::clock::wait_until;
+use crate::hub::Hub;
 use crate::mesh::{LocalNode, Mesh};
+use crate::session::Sessions;
+use crate::takeover::Takeover;
 
 fn sessions(node: NodeId, port: &Port) -> Arc<Sessions> {
     let (shards, _, metrics) = crate::shard::tests::start();
@@ -27,7 +32,8 @@ fn sessions(node: NodeId, port: &Port) -> Arc<Sessions> {
         Mesh::new(own, channels, metrics.clone()),
         metrics.clone(),
     );
-    let (group, history) = (port.group.clone(), port.takeovers.clone());
+    let group = port.group.clone();
+    let history = port.takeovers.clone();
     let takeover = Takeover::new(node, group.clone(), hub.clone(), "secret".into(), history);
     let audience = Audience::new(node, group.clone(), hub.clone(), metrics.clone());
     let unlimited = WriteRate {
@@ -60,7 +66,8 @@ async fn resume_proceeds_if_the_log_moves_its_participant_after_the_lookup() {
         ..Claims::default()
     };
     let grant = claims.video.get_or_insert_default();
-    (grant.room, grant.room_join) = ("call".into(), true);
+    grant.room = "call".into();
+    grant.room_join = true;
     let parameters = JoinParameters {
         reconnect: Some(Reconnect {
             sid: None,
