@@ -313,7 +313,7 @@ impl Node {
 }
 
 /// Returns the lines of a node's log that report a panic. A panic of sled is left out if the node
-/// answers it by refusing its data directory, which is the required result for a damaged one.
+/// answers it by refusing its data directory.
 #[must_use]
 pub fn panics(log: &str) -> Vec<&str> {
     let mut found: Vec<&str> = Vec::new();
