@@ -544,9 +544,13 @@ impl Session {
     /// Returns whether a client with this token may resume the session.
     #[must_use]
     pub fn is_resumable_by(&self, claims: &Claims, reconnect: &Reconnect) -> bool {
-        matches!(self.phase, Phase::Live(_) | Phase::Adopting(_))
-            && self.core.kind.has_signalling()
-            && !matches!(&self.phase, Phase::Live(live) if rejoin::is_replaced(claims, &live.me))
+        let record = match &self.phase {
+            Phase::Live(live) => &live.me,
+            Phase::Adopting(adoption) => adoption.record(&self.core),
+            _ => return false,
+        };
+        self.core.kind.has_signalling()
+            && !rejoin::is_replaced(claims, record)
             && claims.identity() == self.core.identity.as_str()
             && claims.joinable_room(Some(self.core.room.as_str())).is_ok()
             && reconnect

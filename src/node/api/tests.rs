@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_model::command::Command;
+use flotilla_model::fixture::join_of;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::{Channels, Tls};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, JoinParameters, Reconnect};
 use flotilla_signal::token::{Claims, Keys};
 
-use crate::api::admin::fixture::Port;
+use crate::api::admin::fixture::{Port, propose};
 use crate::audience::Audience;
 use crate::budget::{WriteRate, WriteRates};
 use crate::clock::wait_until;
@@ -56,11 +58,7 @@ fn sessions(node: NodeId, port: &Port) -> Arc<Sessions> {
     )
 }
 
-#[tokio::test]
-async fn resume_proceeds_if_the_log_moves_its_participant_after_the_lookup() {
-    let port = Port::open().await;
-    port.call().await;
-    let sessions = sessions(NodeId(2), &port);
+fn resume_request() -> Connect {
     let mut claims = Claims {
         sub: "a".into(),
         ..Claims::default()
@@ -75,7 +73,32 @@ async fn resume_proceeds_if_the_log_moves_its_participant_after_the_lookup() {
         }),
         ..JoinParameters::default()
     };
-    let connect = Connect { claims, parameters };
+    Connect { claims, parameters }
+}
+
+#[tokio::test]
+async fn resume_is_refused_if_another_client_joins_after_the_lookup() {
+    let port = Port::open().await;
+    port.call().await;
+    let sessions = sessions(NodeId(2), &port);
+    let stale = sessions
+        .find_here(&resume_request())
+        .expect("is in the room");
+    let mut join = join_of("call", "a", 1);
+    join.sid = "PA_successor".into();
+    propose(&port.group, Command::Join(Box::new(join))).await;
+
+    assert!(sessions.adopt(resume_request(), stale.clone()).is_none());
+    assert!(!sessions.hub.has_session(&"call".into(), &stale.sid));
+    port.close().await;
+}
+
+#[tokio::test]
+async fn resume_proceeds_if_the_log_moves_its_participant_after_the_lookup() {
+    let port = Port::open().await;
+    port.call().await;
+    let sessions = sessions(NodeId(2), &port);
+    let connect = resume_request();
     let find = || sessions.find_here(&connect).expect("is in the room");
 
     let stale = find();

@@ -127,7 +127,7 @@ impl Sessions {
     }
 
     /// Takes over a session from another node. Returns its inbox, or `None` if the participant
-    /// already has a local session.
+    /// already has a local session, or if the client may no longer resume.
     pub fn adopt(
         self: &Arc<Self>,
         connect: Connect,
@@ -144,6 +144,10 @@ impl Sessions {
         }
         // The inbox gets only later events, and the log may have moved the participant since the lookup.
         let current = self.find_here(&connect).filter(|one| one.sid == sid);
+        if current.is_none() && participant.has_signalling() {
+            self.hub.unregister(&room, &sid, &inbox);
+            return None;
+        }
         let participant = current.unwrap_or(participant);
         let client = participant.client.clone();
         let former = participant.home;

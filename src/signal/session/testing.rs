@@ -11,6 +11,7 @@ use flotilla_model::fixture;
 use flotilla_model::id::{
     Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis,
 };
+use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 use flotilla_model::track::{Layer, Quality, TrackCodec};
 use livekit_protocol as proto;
@@ -191,23 +192,26 @@ impl World {
 
     /// Starts a takeover of a participant's session by node 2.
     pub(crate) fn begin_adopt(&mut self, identity: &str, parameters: JoinParameters) -> usize {
-        let participant = self
-            .room()
-            .participants
-            .get(&Identity::from(identity))
-            .cloned();
-        let client_id = self.begin_join(claims(identity), parameters.clone());
+        let participant = self.room().participants[&Identity::from(identity)].clone();
+        self.begin_adopt_as(participant, claims(identity), parameters)
+    }
+
+    /// Like [`Self::begin_adopt`], with the client's token and the record that node 2 has read.
+    pub(crate) fn begin_adopt_as(
+        &mut self,
+        participant: Arc<Participant>,
+        claims: Claims,
+        parameters: JoinParameters,
+    ) -> usize {
+        let client_id = self.begin_join(claims.clone(), parameters.clone());
         let mut config = SessionConfig::clone(&self.config);
         config.node = NodeId(2);
         self.clients[client_id].session = Session::adopt(
             self.now,
             Adopting {
                 config: Arc::new(config),
-                resuming: Resuming {
-                    claims: claims(identity),
-                    parameters,
-                },
-                participant: participant.expect("in the room"),
+                resuming: Resuming { claims, parameters },
+                participant,
                 seed: [self.joined; 32],
                 wall: self.wall(),
             },

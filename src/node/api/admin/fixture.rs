@@ -142,7 +142,7 @@ impl Port {
     }
 }
 
-pub(super) async fn propose(group: &Group, command: Command) {
+pub(in crate::api) async fn propose(group: &Group, command: Command) {
     let proposed = group.propose(RequestId(rand::random()), command).await;
     proposed.expect("is carried out");
 }

@@ -112,6 +112,8 @@ pub fn may_adopt(
 #[derive(Debug)]
 pub(in crate::session) struct Adoption {
     resuming: Resuming,
+    /// The participant's record when the takeover started.
+    initial: Arc<Participant>,
     /// The participant's epoch when this session last proposed `Rehome`. The proposal fails if the
     /// epoch has changed since then.
     proposed_epoch: Epoch,
@@ -145,6 +147,7 @@ impl Session {
         let until = now + core.config.resume_timeout;
         let mut adoption = Adoption {
             resuming,
+            initial: Arc::clone(&participant),
             proposed_epoch: participant.epoch,
             newest: None,
             claiming: false,
@@ -223,6 +226,16 @@ impl Adoption {
         self.resuming = resuming;
     }
 
+    /// Returns the participant's newest known record.
+    pub(in crate::session) fn record(&self, core: &Core) -> &Participant {
+        self.present(core).unwrap_or(&self.initial)
+    }
+
+    /// Returns whether a newer client has rejoined. A lagging node learns that after [`may_adopt`].
+    fn is_replaced(&self, core: &Core) -> bool {
+        core.kind.has_signalling() && rejoin::is_replaced(&self.resuming.claims, self.record(core))
+    }
+
     pub(in crate::session) const fn deadline(&self) -> Instant {
         self.until
     }
@@ -261,7 +274,7 @@ impl Adoption {
             // Wait for the `ParticipantMoved` event before continuing the takeover. Unlike this
             // result, the event arrives in order with the other room events.
             Ok(_) => Flow::Stay,
-            Err(CommitError::Rejected(Rejection::StaleEpoch)) => {
+            Err(CommitError::Rejected(Rejection::StaleEpoch)) if !self.is_replaced(core) => {
                 // Retry with the participant's current epoch. If this node does not know it yet,
                 // the room event with that epoch triggers the retry.
                 self.retry_rehome(core);
@@ -330,14 +343,17 @@ impl Adoption {
             let is_last = self
                 .present(core)
                 .is_some_and(|me| me.epoch == participant.epoch);
-            self.handle_moved(core, is_last.then_some(*replaced));
+            return self.handle_moved(core, is_last.then_some(*replaced));
         }
         Flow::Stay
     }
 
-    fn handle_moved(&mut self, core: &mut Core, replaced: Option<Epoch>) {
+    fn handle_moved(&mut self, core: &mut Core, replaced: Option<Epoch>) -> Flow {
+        if self.is_replaced(core) {
+            return leave::handle_removed(core, LeaveReason::StateMismatch);
+        }
         let Some(me) = self.present(core).map(Arc::clone) else {
-            return;
+            return Flow::Stay;
         };
         let is_ours = me.home == core.config.node && me.epoch > self.proposed_epoch;
         if is_ours && !self.claiming {
@@ -349,6 +365,7 @@ impl Adoption {
         } else if !is_ours && !core.proposals.has(&Purpose::Adopt) {
             self.retry_rehome(core);
         }
+        Flow::Stay
     }
 
     /// Handles an input during the takeover. Returns the live session as `Err` once the takeover
@@ -368,7 +385,7 @@ impl Adoption {
                     return Ok(leave::handle_removed(core, LeaveReason::Unknown));
                 };
                 self.newest = Some(Arc::clone(room));
-                self.handle_moved(core, None);
+                return Ok(self.handle_moved(core, None));
             }
             Input::Data(message) if message.channel.is_lossy() => {
                 core.discards.overflowed_data += 1

@@ -14,6 +14,10 @@ use crate::token::{Claims, verify};
 const CONNECTED: media::Event = media::Event::Connected {
     target: Target::Publisher,
 };
+const RECONNECT: Reconnect = Reconnect {
+    sid: None,
+    reason: 0,
+};
 
 /// Returns a test fixture in which alice is active on node 1, and her session's index.
 fn world_with_alice() -> (World, usize) {
@@ -47,26 +51,55 @@ fn client_replaced_by_a_rejoin_with_the_same_token_cannot_resume() {
     let second = world.rejoin(first);
     let reason = leave(&world, first).map(proto::LeaveRequest::reason);
     assert_eq!(reason, Some(proto::DisconnectReason::DuplicateIdentity));
-    let reconnect = Reconnect {
-        sid: None,
-        reason: 0,
-    };
     for (client_id, may) in [(first, false), (second, true)] {
         let token = refreshed_token(&world, client_id);
         assert_eq!(
             world.clients[second]
                 .session
-                .is_resumable_by(&token, &reconnect),
+                .is_resumable_by(&token, &RECONNECT),
             may
         );
-        assert_eq!(may_adopt(&token, &reconnect, "room", alice(&world)), may);
+        assert_eq!(may_adopt(&token, &RECONNECT, "room", alice(&world)), may);
     }
     let token = refreshed_token(&world, second);
     let mut copy = alice(&world).clone();
     copy.presence.imported_from = Some("far".into());
-    assert!(may_adopt(&token, &reconnect, "room", &copy));
+    assert!(may_adopt(&token, &RECONNECT, "room", &copy));
     copy.presence.rejoins = 0;
-    assert!(!may_adopt(&token, &reconnect, "room", &copy));
+    assert!(!may_adopt(&token, &RECONNECT, "room", &copy));
+}
+
+#[test]
+fn lagging_node_takes_over_only_for_the_client_that_rejoined() {
+    for (is_replaced, home) in [(true, 1), (false, 2)] {
+        for rejection_comes_first in [true, false] {
+            let (mut world, first) = world_with_alice();
+            let stale = alice(&world).clone();
+            let second = world.rejoin(first);
+            let token = refreshed_token(&world, if is_replaced { first } else { second });
+            let late = world.begin_adopt_as(stale.into(), token, parameters(true));
+            if rejection_comes_first {
+                world.run();
+            }
+            let room = world.room().clone();
+            world.input(late, Input::Snapshot { room: Some(&room) });
+            assert_eq!(alice(&world).home, NodeId(home));
+            assert_eq!(leave(&world, late).is_some(), is_replaced);
+            assert_eq!(world.clients[second].session.epoch().is_some(), is_replaced);
+        }
+    }
+}
+
+#[test]
+fn replaced_client_cannot_resume_during_the_takeover_of_its_successor() {
+    let (mut world, first) = world_with_alice();
+    let second = world.rejoin(first);
+    let next = world.begin_adopt("alice", parameters(true));
+    for (client_id, may) in [(first, false), (second, true)] {
+        let token = refreshed_token(&world, client_id);
+        let session = &world.clients[next].session;
+        assert_eq!(session.is_resumable_by(&token, &RECONNECT), may);
+    }
 }
 
 #[test]
