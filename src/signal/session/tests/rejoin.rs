@@ -1,6 +1,7 @@
 //! Tests of rejoins: a client joins again after its home was lost, and keeps its participant sid.
 
 use flotilla_model::cluster::LossCause;
+use flotilla_model::event::RoomEvent;
 use flotilla_model::fixture;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_model::limit::ACTIVATION_MS;
@@ -88,6 +89,23 @@ fn lagging_node_takes_over_only_for_the_client_that_rejoined() {
             assert_eq!(world.clients[second].session.epoch().is_some(), is_replaced);
         }
     }
+}
+
+#[test]
+fn rejected_takeover_is_not_retried_for_a_replaced_client() {
+    let (mut world, first) = world_with_alice();
+    let stale = alice(&world).clone();
+    world.rejoin(first);
+    let token = refreshed_token(&world, first);
+    let late = world.begin_adopt_as(stale.into(), token, parameters(true));
+    let room = world.room().clone();
+    let unrelated = Input::Event {
+        change: &RoomEvent::Updated,
+        room: Some(&room),
+    };
+    world.input(late, unrelated);
+    assert_eq!(alice(&world).home, NodeId(1));
+    assert!(leave(&world, late).is_some());
 }
 
 #[test]
