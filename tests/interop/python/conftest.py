@@ -14,6 +14,8 @@ from networks import Networks  # noqa: E402
 
 pytest_plugins = ["deadline"]
 
+REPORTED_LOG_LINES = 100
+
 _rooms = itertools.count(1)
 
 
@@ -32,6 +34,18 @@ def pytest_collection_finish():
 def pytest_runtest_logfinish():
     """Collects garbage after each test."""
     gc.collect()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Adds the nodes' last log lines to a failed test's report, because its cluster fixture deletes them."""
+    report = yield
+    if report.failed and report.when == "call":
+        for cluster in {value for value in item.funcargs.values() if isinstance(value, Cluster)}:
+            for node in (node for node in cluster.nodes if node.log.exists()):
+                lines = node.log.read_text(errors="replace").splitlines()[-REPORTED_LOG_LINES:]
+                report.sections.append((f"Log of node {node.number}", "\n".join(lines)))
+    return report
 
 
 @pytest.fixture

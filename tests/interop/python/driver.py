@@ -105,11 +105,14 @@ async def wait_for_media(participants, what, kinds=KINDS):
     since = time.monotonic() * 1000 + 500
     for participant in participants:
         for other in (other.identity for other in participants if other is not participant):
-            await until(
-                lambda participant=participant, other=other: participant.has_all(other, since, kinds),
-                40,
-                f"{what}: {participant.identity} receives {', '.join(kinds)} from {other}",
-            )
+            try:
+                await until(lambda participant=participant, other=other: participant.has_all(other, since, kinds), 40, what)
+            except AssertionError as timeout:
+                missing = [kind for kind in kinds if not participant.has_all(other, since, [kind])]
+                timeout.add_note(f"{participant.identity} receives no {' or '.join(missing)} from {other}")
+                for one in participants:
+                    timeout.add_note(f"events of {one.identity}: {' '.join(event['name'] for event in one.events)}")
+                raise
 
 
 def assert_undisturbed(participants, since):
