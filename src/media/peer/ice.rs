@@ -129,8 +129,8 @@ pub(super) struct IceAgent {
     timeouts: IceTimeouts,
     /// Valid local credentials, newest first.
     local: VecDeque<Credentials>,
-    /// The ufrag from the client's SDP, once received.
-    remote_ufrag: Option<String>,
+    /// For each entry of `local`, the ufrag from the client's SDP, once received.
+    remote_ufrags: [Option<String>; GENERATIONS_MAX],
     /// The address the client nominated last.
     nominated: Option<Path>,
     /// Since when `nominated` is its present direct UDP pair.
@@ -155,7 +155,7 @@ impl IceAgent {
         Self {
             timeouts,
             local: VecDeque::from([Credentials::random(rng)]),
-            remote_ufrag: None,
+            remote_ufrags: Default::default(),
             nominated: None,
             udp_nominated_at: None,
             remotes: Vec::new(),
@@ -217,7 +217,7 @@ impl IceAgent {
             credentials: credentials
                 .map(|c| (c.ufrag.clone(), c.pwd.clone()))
                 .collect(),
-            client_ufrag: self.remote_ufrag.clone(),
+            client_ufrag: self.remote_ufrags[0].clone(),
             client: client.remote(),
             kind: client.kind,
             streams: Vec::new(),
@@ -250,7 +250,8 @@ impl IceAgent {
         self.restart_timeout(now);
         // Clear the client's ufrag, because connectivity checks with its new ufrag may arrive
         // before its SDP.
-        self.remote_ufrag = None;
+        self.remote_ufrags.rotate_right(1);
+        self.remote_ufrags[0] = None;
         if let Some(checks) = &mut self.checks {
             checks.restart();
         }
@@ -275,7 +276,7 @@ impl IceAgent {
         if let Some(checks) = &mut self.checks {
             checks.set_remote(ufrag, pwd);
         }
-        self.remote_ufrag = Some(ufrag.to_owned());
+        self.remote_ufrags[0] = Some(ufrag.to_owned());
         if self.state == IceState::Waiting && self.deadline.is_none() {
             self.deadline = Some(now + self.timeouts.connect);
         }
@@ -335,12 +336,9 @@ impl IceAgent {
         let (ours, theirs) = request.username().ok_or(Discard::Malformed)?;
         let generation = self.local.iter().position(|local| local.ufrag == ours);
         let generation = generation.ok_or(Discard::UnknownPeer)?;
-        if generation == 0
-            && self
-                .remote_ufrag
-                .as_deref()
-                .is_some_and(|remote| remote != theirs)
-        {
+        // Until libwebrtc has the answer to its ICE restart, it combines its new ufrag with our old
+        // one. If such a check succeeds, Chromium keeps that pair and never completes the restart.
+        if matches!(self.remote_ufrags.get(generation), Some(Some(remote)) if remote != theirs) {
             return Err(Discard::StunRefused);
         }
         // A previous home that still proxies the old pair may be the new standby. A success would

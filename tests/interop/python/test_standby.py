@@ -67,9 +67,9 @@ async def await_standby(cluster, count):
 
 
 @contextlib.asynccontextmanager
-async def call(cluster, room, *names, through=1):
+async def call(cluster, room, *names, through=1, balancer_class=Balancer):
     """Starts a call of clients that connect to one node, and may resume at the others."""
-    balancer = Balancer([cluster.node(through).port])
+    balancer = balancer_class([cluster.node(through).port])
     await balancer.start()
     agents = [Agent(name, AGENTS[name][0], **AGENTS[name][1]) for name in names]
     await asyncio.gather(*(agent.start() for agent in agents))
@@ -211,6 +211,37 @@ def test_call_survives_two_silent_failures(cluster, room, names, connections):
                     assert_undisturbed(agents, start)
                 await resumed(agents, since)
                 await until(cluster.node(home).healthy, 20, "the node returns")
+
+    asyncio.run(scenario())
+
+
+class DelayingBalancer(Balancer):
+    """Delays the signalling towards the client by half a second."""
+
+    async def copy(self, reader, writer):
+        delay = 0 if writer.get_extra_info("peername")[1] in self.open else 0.5
+        with contextlib.suppress(OSError):
+            while data := await reader.read(65536):
+                asyncio.get_running_loop().call_later(delay, writer.write, data)
+        await asyncio.sleep(delay)
+        writer.close()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["chromium", "firefox"])
+def test_client_keeps_a_standby_if_the_answer_to_its_ice_restart_is_late(cluster, room, name):
+    room = cluster.room_on(1, room)
+
+    async def scenario():
+        async with call(cluster, room, "python", name, balancer_class=DelayingBalancer) as agents:
+            await await_standby(cluster, 2)
+            for _ in range(2):
+                for agent in agents:
+                    await agent.event("reconnected", await agent.send("simulate", scenario="signal-reconnect"))
+                await await_standby(cluster, 2)
+            since = now_ms()
+            async with on_standby(cluster, 1, agents):
+                assert_undisturbed(agents, since)
 
     asyncio.run(scenario())
 
@@ -406,6 +437,8 @@ def test_tracks_that_are_muted_during_four_failures_play_again(cluster, room):
                     await asyncio.sleep(4)
                 await agents[0].event("reconnected", since)
                 await until(home.healthy, 20, "the node returns")
+            # A node does not repeat an unmute. Data messages show that the publisher has resumed too.
+            await wait_for_media(agents, "after the last resume", ["data"])
             await set_muted(False)
             await wait_for_media(agents, "after the unmute")
 

@@ -347,6 +347,42 @@ fn ice_restart_keeps_the_old_candidate_pair_until_the_next_nomination() {
 }
 
 #[test]
+fn check_with_our_old_ufrag_and_the_clients_new_one_gets_no_response() {
+    let now = crate::test_epoch();
+    let (mut agent, old, mut rng) = agent(now);
+    let ufrags = ["second", "third"];
+    for ufrag in ufrags {
+        agent.restart(now, &mut rng);
+        agent.set_remote(now, ufrag, "their password");
+        for from_ufrag in ufrags {
+            let mixed = Check {
+                from_ufrag,
+                ..Check::new(&old, true)
+            };
+            assert_eq!(
+                agent.handle(now, address(2), &mixed.bytes()),
+                Err(Discard::StunRefused)
+            );
+        }
+    }
+    assert_eq!(agent.poll_transmit(), None);
+    agent
+        .handle(now, address(1), &Check::new(&old, true).bytes())
+        .expect("the old pair is valid");
+}
+
+#[test]
+fn old_pair_stays_valid_if_the_client_keeps_its_ufrag_in_an_ice_restart() {
+    let now = crate::test_epoch();
+    let (mut agent, old, mut rng) = agent(now);
+    agent.restart(now, &mut rng);
+    agent.set_remote(now, "them", "their password");
+    agent
+        .handle(now, address(1), &Check::new(&old, true).bytes())
+        .expect("valid");
+}
+
+#[test]
 fn repeated_unfinished_ice_restarts_invalidate_the_oldest_credentials() {
     let now = crate::test_epoch();
     let (mut agent, first, mut rng) = agent(now);
