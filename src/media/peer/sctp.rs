@@ -8,6 +8,7 @@
 
 mod channel;
 mod flow_control;
+mod forward_tsn;
 mod message;
 mod packet;
 mod slow_consumer;
@@ -44,6 +45,7 @@ use crate::lossy::TARGET_LATENCY;
 use crate::reachability::Reachability;
 use channel::{Outgoing, from_label, label};
 use flow_control::FlowControl;
+use forward_tsn::ForwardTsnLimiter;
 use slow_consumer::{ConsumerState, SlowConsumerDetector};
 use takeover::hold::SackHold;
 use takeover::restart::AssociationRestart;
@@ -203,6 +205,7 @@ pub(super) struct Sctp {
     outgoing: [Outgoing; 3],
     hold: SackHold,
     flow_control: FlowControl,
+    forward_tsn: ForwardTsnLimiter,
     slow_consumer: SlowConsumerDetector,
     /// Time of the next slow-consumer check or window probe.
     check_at: Option<Instant>,
@@ -234,6 +237,7 @@ impl Sctp {
             is_dtls_client: false,
             hold: SackHold::new(limits.hold_max, limits.reachability.clone()),
             flow_control: FlowControl::new(limits.messages_per_second),
+            forward_tsn: ForwardTsnLimiter::default(),
             slow_consumer: SlowConsumerDetector::new(limits.slow_below_bps),
             check_at: None,
             limits,
@@ -555,6 +559,7 @@ impl Sctp {
     /// Queues an association's outgoing packets. After a takeover, their TSNs are translated. A
     /// SACK may be delayed until its data is replicated, or to slow the client down.
     fn transmit(&mut self, now: Instant, handle: AssociationHandle, packets: &mut Vec<Bytes>) {
+        packets.retain(|packet| self.forward_tsn.allows(now, packet));
         for packet in packets.drain(..) {
             let packet = match &mut self.restored {
                 Some(restored) if restored.handle() == handle => restored.translate(now, &packet),
