@@ -18,7 +18,7 @@ pub(super) struct ClientRuntime(Option<Runtime>);
 
 impl ClientRuntime {
     pub(super) fn start() -> anyhow::Result<Self> {
-        let behind = niceness().max(0) + NICE_INCREMENT;
+        let behind = niceness() + NICE_INCREMENT;
         let runtime = Builder::new_multi_thread()
             .enable_all()
             .thread_name("clients")
@@ -63,13 +63,16 @@ mod tests {
 
     #[tokio::test]
     async fn client_thread_niceness_is_relative_to_the_process_niceness() {
-        let started = std::thread::spawn(|| {
-            set_niceness(16);
-            ClientRuntime::start()
-        });
-        let clients = started.join().expect("no panic").expect("threads");
-        let seen = clients.handle().spawn(async { niceness() });
-        assert_eq!(seen.await.expect("it ran"), 19);
+        // Only a privileged run gets a negative niceness. Any other run keeps the one that it has.
+        for wanted in [-10, 16] {
+            let started = std::thread::spawn(move || {
+                set_niceness(wanted);
+                (niceness(), ClientRuntime::start().expect("threads"))
+            });
+            let (process, clients) = started.join().expect("no panic");
+            let seen = clients.handle().spawn(async { niceness() });
+            assert_eq!(seen.await.expect("it ran"), (process + 3).min(19));
+        }
     }
 
     #[tokio::test]
