@@ -9,17 +9,24 @@ VENV := tests/interop/.venv
 PYTEST := $(VENV)/bin/python -m pytest -ra -p no:cacheprovider
 PAGE := src/console/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
+LIVEKIT := $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server)
 KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(ROUNDS),20) --hears 2 --quiet 1 --no-capture --spread
 
 # `make test` leaves out the packages of the system harnesses. They enable no dependency feature of their own,
 # so `make test-system` reuses its whole build. Selecting with `--package` would change features and recompile.
 UNPRIVILEGED := --workspace $(addprefix --exclude ,jepsen bench-commits bench-forward powercut)
-HARNESSES := --workspace $(addprefix --bin ,chaos bench-commits bench-forward flotilla-load powercut)
+HARNESSES := --workspace $(addprefix --bin ,chaos bench-commits bench-forward powercut)
 
 # Flotilla's own crates are unoptimised by default. These flags optimise them, and reuse the compiled dependencies.
 OPTIMISED := --config .cargo/optimised.toml --workspace
 # The test programs that have a `system` module.
 SYSTEM_TESTS := $(addprefix --test ,e2e sim turmoil)
+# Cargo unifies features over the selected packages. Every release build selects these, so no crate compiles twice.
+# `tests/tidy/features.rs` checks that they enable no test feature.
+RELEASE_PACKAGES := flotilla-cli flotilla-load bench-commits bench-forward jepsen
+BUILD_RELEASE := cargo build --release $(addprefix --package ,$(RELEASE_PACKAGES))
+# The two servers that the benchmarks compare, as environment variables.
+BENCHMARKED := FLOTILLA_BIN=$(abspath $(or $(FLOTILLA_BIN),$(TARGET)/release/flotilla)) LIVEKIT_SERVER=$(LIVEKIT)
 
 .PHONY: $(shell sed -nE 's/^([a-z-]+):.*/\1/p' Makefile)
 LIST = sed -nE '$(1) s/^\#\# (.*)/\n\1/p; s/^([a-z-]+):.*\#\# /  \1\t/p' Makefile | expand -t 19
@@ -60,17 +67,14 @@ sim: need-rust ## simulate clusters (SEEDS=2000 FROM=0, or HOURS=300)
 
 bench: need-root+rust+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup page ## benchmark against etcd and LiveKit (QUICK=1, AGAINST=binary); needs root
 	tests/setup.sh bench
-	cargo build --release --workspace --bin flotilla --bin bench-commits --bin bench-forward --bin flotilla-load --bin chaos
+	$(BUILD_RELEASE) --bins
 	$(TARGET)/release/bench-commits $(if $(QUICK),--writers 64 --rounds 1 --seconds 3) \
 		$(if $(AGAINST),$(addprefix --against ,$(wildcard $(dir $(AGAINST))bench-commits)))
-	$(TARGET)/release/bench-forward --livekit $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) $(if $(AGAINST),--against $(AGAINST)) \
+	$(TARGET)/release/bench-forward --livekit $(LIVEKIT) $(if $(AGAINST),--against $(AGAINST)) \
 		$(if $(QUICK),--room-rounds 1 --turns 6 --scenes video:250 --scenes audio:500 --livekit-video-only) $(BENCH_ARGS)
 	$(TARGET)/release/chaos region-latency $(if $(QUICK),--seconds 5)
 
-# Two builds keep the test features that `flotilla-load` enables out of the server.
-package: need-rust page ## build a release archive and a Debian package
-	cargo build --release --package flotilla-cli --bin flotilla
-	cargo build --release --package bench-forward --bin flotilla-load
+package: build-release ## build a release archive and a Debian package
 	tests/package.sh $(TARGET)
 
 help-all: ## list all targets
@@ -132,39 +136,36 @@ livekit-suite: need-root livekit-suite-build setup build ## run the 50 integrati
 
 differential: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) build ## compare with LiveKit's server (SHORT=1, ONLY=pattern, PLANT=1)
 	tests/setup.sh python
-	LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) PYTHONPATH=tests/interop/python \
+	LIVEKIT_SERVER=$(LIVEKIT) PYTHONPATH=tests/interop/python \
 		$(VENV)/bin/python -m differential $(if $(SHORT),--short) $(if $(PLANT),--plant) $(if $(ONLY),'$(ONLY)')
 
-bench-join: need-root livekit-suite-build setup build ## measure the time to first audio beside LiveKit (RTT=100)
+bench-join: need-root setup build-benchmarked ## measure the time to first audio beside LiveKit (RTT=100)
 	mkdir -p artifacts
-	$(VENV)/bin/python tests/interop/python/join_latency.py $(TARGET)/livekit-server --rtt $(or $(RTT),100) 2>artifacts/bench-join.log
+	$(BENCHMARKED) $(VENV)/bin/python tests/interop/python/join_latency.py $(LIVEKIT) --rtt $(or $(RTT),100) 2>artifacts/bench-join.log
 
-bench-failover: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure media gaps after a node fails beside LiveKit (ROUNDS=5, FAULTS="kill cut", SERVERS=flotilla)
+bench-failover: need-root setup build-benchmarked ## measure media gaps after a node fails beside LiveKit (ROUNDS=5, FAULTS="kill cut", SERVERS=flotilla)
 	tests/setup.sh bench
 	mkdir -p artifacts
-	$(VENV)/bin/python tests/interop/python/failover_gap.py $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) --rounds $(or $(ROUNDS),5) \
+	$(BENCHMARKED) $(VENV)/bin/python tests/interop/python/failover_gap.py $(LIVEKIT) --rounds $(or $(ROUNDS),5) \
 		$(if $(FAULTS),--faults $(FAULTS)) $(if $(SERVERS),--servers $(SERVERS)) 2>artifacts/bench-failover.log
 
-bench-late-viewer: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) build ## measure a late viewer's first picture from FFmpeg beside LiveKit
+bench-late-viewer: need-node+python build-benchmarked ## measure a late viewer's first picture from FFmpeg beside LiveKit
 	tests/setup.sh sdks
 	mkdir -p artifacts
-	$(VENV)/bin/python tests/interop/python/late_viewer.py $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) 2>artifacts/bench-late-viewer.log
+	$(BENCHMARKED) $(VENV)/bin/python tests/interop/python/late_viewer.py $(LIVEKIT) 2>artifacts/bench-late-viewer.log
 
-bench-recording: need-rust+go+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) page ## measure CPU and memory of recorded calls beside LiveKit with an SDK program (CALLS=20)
+bench-recording: need-go+python build-benchmarked ## measure CPU and memory of recorded calls beside LiveKit with an SDK program (CALLS=20)
 	tests/setup.sh python
-	$(if $(FLOTILLA_BIN),,cargo build --release --package flotilla-cli --bin flotilla)
 	mkdir -p artifacts
-	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/release/flotilla) $(VENV)/bin/python tests/interop/python/recording_cost.py \
-		$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) --calls $(or $(CALLS),20) 2>artifacts/bench-recording.log
+	$(BENCHMARKED) $(VENV)/bin/python tests/interop/python/recording_cost.py \
+		$(LIVEKIT) --calls $(or $(CALLS),20) 2>artifacts/bench-recording.log
 
-quality: need-root $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure picture and sound on bad links beside LiveKit (ONLY=pattern, SERVERS=flotilla, ROUNDS=1)
-	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
-		tests/quality/run.mjs
+quality: need-root setup build-benchmarked ## measure picture and sound on bad links beside LiveKit (ONLY=pattern, SERVERS=flotilla, ROUNDS=1)
+	$(BENCHMARKED) tests/quality/run.mjs
 
-bench-scale: need-root+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## measure audiences or calls (SCENARIO="audience count=10000")
+bench-scale: need-root+go setup build-benchmarked ## measure audiences or calls (SCENARIO="audience count=10000")
 	tests/setup.sh bench
-	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) \
-		tests/scale/run.py $(SCENARIO)
+	$(BENCHMARKED) tests/scale/run.py $(SCENARIO)
 
 compatibility: need-root setup build ## regenerate docs/compatibility.md from test results
 	mkdir -p artifacts
@@ -243,6 +244,12 @@ build-unprivileged: need-rust page
 # Builds the optimised programs for the system tests.
 build: need-rust page
 	cargo build $(OPTIMISED) --bins $(SYSTEM_TESTS)
+
+build-release: need-rust page
+	$(BUILD_RELEASE) --bin flotilla --bin flotilla-load
+
+# Builds the servers in BENCHMARKED, except those that the caller names.
+build-benchmarked: $(if $(FLOTILLA_BIN),,build-release) $(if $(LIVEKIT_SERVER),,livekit-suite-build)
 
 livekit-suite-build: need-go
 	tests/livekit/build.sh $(TARGET)/livekit-suite $(TARGET)/livekit-server

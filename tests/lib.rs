@@ -3,11 +3,10 @@
 //! stack.
 
 pub use flotilla_client::{self as client, tunnel};
+pub use flotilla_load::{process, synthetic};
 
 pub mod cluster;
 pub mod disk;
-pub mod process;
 pub mod room_service;
-pub mod synthetic;
 pub mod tls;
 pub mod token;

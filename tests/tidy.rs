@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 #[path = "tidy/docs.rs"]
 mod docs;
+#[path = "tidy/features.rs"]
+mod features;
 #[path = "tidy/imports.rs"]
 mod imports;
 #[path = "tidy/style.rs"]
@@ -102,6 +104,12 @@ const LAYERS: &[Layer] = &[
     Layer {
         folder: "src/client",
         ours: &["flotilla-media"],
+        external: External::Not(&["openraft", "sled", "tonic"]),
+        pure: false,
+    },
+    Layer {
+        folder: "src/load",
+        ours: &["flotilla-client"],
         external: External::Not(&["openraft", "sled", "tonic"]),
         pure: false,
     },
@@ -282,6 +290,7 @@ fn every_file_has_a_module_header_and_at_most_900_lines() {
         "src/config",
         "src/node",
         "src/cli",
+        "src/load",
         "storage",
         "raft",
         "tests",

@@ -1,8 +1,5 @@
-//! Signs access tokens as LiveKit's server SDKs do, independently of the code under test.
+//! Access tokens for test clusters.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
-use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Map, Value, json};
 
 /// API key of test clusters.
@@ -29,28 +26,7 @@ pub fn join(room: &str, identity: &str, more: &Value) -> String {
 /// If the wall clock is before 1970.
 #[must_use]
 pub fn sign(identity: &str, grants: &Value) -> String {
-    sign_with((KEY, SECRET), identity, grants)
-}
-
-/// Like [`sign`], with another API key and its secret.
-///
-/// # Panics
-/// If the wall clock is before 1970.
-#[must_use]
-pub fn sign_with((key, secret): (&str, &str), identity: &str, grants: &Value) -> String {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .expect("the clock is set")
-        .as_secs();
-    let claims = json!({
-        "iss": key, "sub": identity, "nbf": now - 5, "exp": now + 3600, "video": grants,
-    });
-    jsonwebtoken::encode(
-        &Header::default(),
-        &claims,
-        &EncodingKey::from_secret(secret.as_bytes()),
-    )
-    .expect("claims are JSON")
+    flotilla_load::token::sign((KEY, SECRET), identity, grants)
 }
 
 /// Whether a node has refreshed this token for a viewer.

@@ -60,7 +60,7 @@ function readOptions(env) {
     flotillaYaml: env.FLOTILLA_YAML ?? '',
     chromium: env.FLOTILLA_CHROMIUM || '/usr/bin/chromium',
     binaries: {
-      flotilla: path.resolve(env.FLOTILLA_BIN || built('debug/flotilla')),
+      flotilla: path.resolve(env.FLOTILLA_BIN || built('release/flotilla')),
       livekit: path.resolve(env.LIVEKIT_SERVER || built('livekit-server')),
     },
   };

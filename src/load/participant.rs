@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use flotilla_client::{Client, Options, Sender, Tap, resolve};
+use flotilla_load::{synthetic, token};
 use serde_json::json;
-use testkit::client::{Client, Options, Sender, Tap, resolve};
-use testkit::{synthetic, token};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -101,7 +101,7 @@ impl Load {
         let (url, local) = &self.servers[number as usize % self.servers.len()];
         let room = format!("load-{:06x}-{room}", self.run);
         let grants = json!({ "roomJoin": true, "room": room, "canPublish": publishes, "canUpdateOwnMetadata": self.profile.calls.is_some() });
-        let token = token::sign_with((&self.key.0, &self.key.1), &format!("p{number}"), &grants);
+        let token = token::sign((&self.key.0, &self.key.1), &format!("p{number}"), &grants);
         Options {
             bind: local.to_string(),
             publishes,

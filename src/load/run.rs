@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use testkit::client::Reading;
+use flotilla_client::Reading;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -34,7 +34,7 @@ impl Counters {
     fn read(load: &Load) -> Self {
         Self {
             at: Instant::now(),
-            cpu: testkit::process::cpu_time(std::process::id()).unwrap_or_default(),
+            cpu: flotilla_load::process::cpu_time(std::process::id()).unwrap_or_default(),
             sent: load.sent_packets.load(Ordering::Relaxed),
             frames: load.sent_frames.load(Ordering::Relaxed),
             late: load.late_frames.load(Ordering::Relaxed),

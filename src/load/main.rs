@@ -99,7 +99,7 @@ fn run(arguments: &Arguments) -> Result<ExitCode> {
         "--output: the folder {} does not exist",
         folder.display()
     );
-    testkit::process::raise_open_files();
+    flotilla_load::process::raise_open_files();
     let runtime = tokio::runtime::Runtime::new()?;
     let report = runtime.block_on(run::run(arguments, profile))?;
     for (path, text) in [
