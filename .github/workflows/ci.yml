@@ -26,6 +26,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
       - run: make lint
       - run: make test
 
@@ -47,6 +48,7 @@ jobs:
           cache-dependency-path: tests/interop/go/go.sum
       - run: git config --global --add safe.directory "$PWD"
       - run: apt-get update && apt-get install -y python3-venv
+      - uses: Swatinem/rust-cache@v2
       - run: make test-system
       - uses: actions/upload-artifact@v4
         if: failure()
