@@ -102,8 +102,16 @@ impl Validity {
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> anyhow::Result<ExitCode> {
-    let arguments = Arguments::parse();
-    let validity = match arguments.command {
+    let result = execute(Arguments::parse()).await;
+    // A child process that ends with `Exit` has printed the load itself.
+    if !matches!(result, Ok(Validity::Passed | Validity::Exit(Some(_)))) {
+        print_load_average();
+    }
+    Ok(print(&result?))
+}
+
+async fn execute(arguments: Arguments) -> anyhow::Result<Validity> {
+    Ok(match arguments.command {
         Command::Failover(options) => failover::run(options, arguments.out).await?,
         Command::RollingUpgrade(options) => rolling::run(options, arguments.out).await?,
         Command::PowerLoss(options) => power::run(options, arguments.out).await?,
@@ -117,8 +125,20 @@ async fn main() -> anyhow::Result<ExitCode> {
         Command::Abuse(options) => abuse::run(options).await?,
         Command::Attack(options) => abuse::attack::run(options).await?,
         Command::Export(options) => export::run(&options)?,
-    };
-    Ok(print(&validity))
+    })
+}
+
+/// Prints the machine's load, because overload and a real fault cause the same violations.
+fn print_load_average() {
+    if let Ok(text) = std::fs::read_to_string("/proc/loadavg")
+        && let Ok(cores) = std::thread::available_parallelism()
+    {
+        let averages: Vec<_> = text.split(' ').take(3).collect();
+        print_line(&format!(
+            "load average: {} on {cores} cores",
+            averages.join(" ")
+        ));
+    }
 }
 
 /// Runs `chaos doctor`.
