@@ -7,6 +7,8 @@ SHELL := /bin/bash
 
 VENV := tests/interop/.venv
 PYTEST := $(VENV)/bin/python -m pytest -ra -p no:cacheprovider
+# The first pass of the SDK tests runs three files at a time. A worker that crashes or reaches its deadline ends the run.
+PYTEST_PARALLEL := $(PYTEST) --numprocesses 3 --dist loadfile --max-worker-restart 0
 PAGE := src/console/dist/index.html
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 LIVEKIT := $(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server)
@@ -21,7 +23,7 @@ HARNESSES := --workspace $(addprefix --bin ,chaos bench-commits bench-forward po
 OPTIMISED := --config .cargo/optimised.toml --workspace
 # The test programs that have a `system` module.
 SYSTEM_TESTS := $(addprefix --test ,e2e sim turmoil)
-# Cargo unifies features over the selected packages. Every release build selects these, so no crate compiles twice.
+# Cargo unifies features over the selected packages. `package` and all benchmarks select these, so no crate compiles twice.
 # `tests/tidy/features.rs` checks that they enable no test feature.
 RELEASE_PACKAGES := flotilla-cli flotilla-load bench-commits bench-forward jepsen
 BUILD_RELEASE := cargo build --release $(addprefix --package ,$(RELEASE_PACKAGES))
@@ -122,14 +124,26 @@ unit-system: setup build ## run the Rust tests in `system` modules, harness unit
 	cargo test $(HARNESSES) --no-fail-fast -- --skip system::
 	cargo test --workspace --doc
 
-interop: need-root+go setup build ## test LiveKit's SDKs and browsers against real clusters
-	mkdir -p artifacts
-	$(PYTEST) -v --durations=10 -m 'not long' tests/interop/python
+interop: interop-parallel interop-alone ## test LiveKit's SDKs and browsers against real clusters
 
-interop-long: need-root+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup build ## run the slow SDK tests
+interop-parallel: need-root+go setup build
+	$(PYTEST_PARALLEL) -v --durations=10 -m 'not long and not alone' tests/interop/python
+
+interop-alone: need-root+go setup build
+	mkdir -p artifacts
+	$(PYTEST) -v --durations=10 -m 'not long and alone' tests/interop/python
+
+interop-long: interop-long-parallel interop-long-alone ## run the slow SDK tests
+
+setup-long: need-root+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup
 	tests/setup.sh long
 	mkdir -p artifacts
-	LIVEKIT_SERVER=$(or $(LIVEKIT_SERVER),$(TARGET)/livekit-server) $(PYTEST) -v -m long tests/interop/python
+
+interop-long-parallel: setup-long build
+	LIVEKIT_SERVER=$(LIVEKIT) $(PYTEST_PARALLEL) -v -m 'long and not alone' tests/interop/python
+
+interop-long-alone: setup-long build
+	LIVEKIT_SERVER=$(LIVEKIT) $(PYTEST) -v -m 'long and alone' tests/interop/python
 
 livekit-suite: need-root livekit-suite-build setup build ## run the 50 integration tests of LiveKit's server (ONLY=pattern)
 	tests/livekit/run.sh $(TARGET)/livekit-suite $(TARGET)/debug/flotilla artifacts/livekit-suite '$(ONLY)'

@@ -61,6 +61,8 @@ Go suite means the integration tests of LiveKit's server 1.13.6, of which {passe
 
 class Results:
     def __init__(self, text):
+        # pytest-xdist prints the result before the name of the test.
+        text = re.sub(r"^\[gw\d+\] \[.*?\] ([A-Z]+) (.*?) *$", r"\2 \1", text, flags=re.MULTILINE)
         self.passed, self.clients = collections.defaultdict(list), {}
         for pattern, usual in RESULTS.items():
             for line in re.finditer(pattern, text, re.MULTILINE):

@@ -20,6 +20,8 @@ from media import KEY, SECRET
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 CLUSTER_SECRET = "interop cluster secret, long enough"
 ADMIN_TOKEN = "interop admin token"
+# These settings keep a busy machine from causing false failure detection or refused joins.
+LOAD_TOLERANT = {"cluster": {"failure_detection": "2s"}, "limit": {"shard_load_percent": 0, "commit_delay": "0s"}}
 
 
 def binary():
@@ -31,10 +33,18 @@ def binary():
     return str(target / "debug" / "flotilla")
 
 
-# These ports are below the ephemeral range, so no outgoing connection takes one before its node binds it.
-_ports = itertools.cycle(range(12_000, 32_000))
+def port_range():
+    """Returns the ports of this process. Each pytest-xdist worker has its own, because a chosen port stays unbound for a while."""
+    # These ports are below the ephemeral range, so no outgoing connection takes one before its node binds it.
+    ports = range(12_000, 32_000)
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    size = len(ports) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    return ports[worker * size : (worker + 1) * size]
+
+
+_ports = itertools.cycle(port_range())
 # Start at an offset derived from the pid, so that concurrent test runs choose different ports.
-for _ in range(os.getpid() * 7_639 % 20_000):
+for _ in range(os.getpid() * 7_639 % len(port_range())):
     next(_ports)
 
 
@@ -77,9 +87,10 @@ def admin_output(code, text):
 
 
 class Node:
-    """A node's process and configuration."""
+    """A node's process and configuration. With `default_settings`, it runs without LOAD_TOLERANT."""
 
-    def __init__(self, number, folder, region="local", shards=1, metrics=False):
+    def __init__(self, number, folder, region="local", shards=1, metrics=False, default_settings=False):
+        self.base_settings = {} if default_settings else LOAD_TOLERANT
         self.number, self.region, self.shards = number, region, shards
         self.folder = folder / f"n{number}"
         self.folder.mkdir(parents=True)
@@ -108,8 +119,7 @@ class Node:
             "region": self.region,
             **settings,
             "cluster": {
-                # A long timeout prevents false failure detection on a busy machine.
-                "failure_detection": "2s",
+                **self.base_settings.get("cluster", {}),
                 "name": "interop",
                 "node_id": self.number,
                 "data_dir": str(self.folder / "data"),
@@ -120,8 +130,7 @@ class Node:
                 **settings.get("cluster", {}),
             },
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN, **settings.get("admin", {})},
-            # Tests must not depend on the machine's load.
-            "limit": {"shard_load_percent": 0, "commit_delay": "0s", **settings.get("limit", {})},
+            "limit": {**self.base_settings.get("limit", {}), **settings.get("limit", {})},
             "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
         }
         if self.shards > 1:

@@ -1,4 +1,4 @@
-"""Fixtures: three-node clusters that the whole run shares, and a fresh room name for each test."""
+"""Fixtures: three-node clusters that all tests of a process share, and a fresh room name for each test."""
 
 import gc
 import itertools
@@ -20,6 +20,7 @@ _rooms = itertools.count(1)
 
 
 def pytest_configure(config):
+    config.addinivalue_line("markers", "alone(reason): needs the machine's CPUs, so no other test runs beside it")
     config.addinivalue_line("markers", "long: a slow test whose kind another test covers; `make test-long` runs it")
     config.addinivalue_line("markers", "no_colocation: a test of relays or of a particular home; clients stay on their node")
 

@@ -1,4 +1,7 @@
-"""A pytest plugin that aborts the run when a test exceeds its deadline, and prints where each thread and task waits."""
+"""A pytest plugin that aborts the run when a test exceeds its deadline, and prints where each thread and task waits.
+
+It also adds the load average to each failure, because overload and a real fault cause the same timeouts.
+Under pytest-xdist it aborts one worker. With `--max-worker-restart 0`, the others only finish their files."""
 
 import asyncio
 import contextlib
@@ -24,6 +27,18 @@ def pytest_configure(config):
     config.stash[STDERR] = os.dup(2)
 
 
+def load_average():
+    return f"load average: {' '.join(f'{load:.2f}' for load in os.getloadavg())} on {len(os.sched_getaffinity(0))} cores"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.failed:
+        report.sections.append(("Machine", load_average()))
+    return report
+
+
 def awaits(coroutine):
     """Yields the position of each coroutine in a chain of `await`s."""
     while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "ag_frame", None):
@@ -41,7 +56,7 @@ def abort_run(test, seconds, stderr):
     main = traceback.extract_stack(sys._current_frames()[threading.main_thread().ident], 6)
     lines = [f"task: {task}" for task in sorted(tasks, key=len)]
     lines.append("main thread: " + " > ".join(f"{os.path.basename(frame.filename)}:{frame.lineno}" for frame in main))
-    os.write(stderr, "\n".join([*lines, f"{test} FAILED: timed out after {seconds:g} s\n"]).encode())
+    os.write(stderr, "\n".join([*lines, load_average(), f"{test} FAILED: timed out after {seconds:g} s\n"]).encode())
     # Kill the nodes and browsers here, because aborting the run skips fixture teardown.
     for child in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):

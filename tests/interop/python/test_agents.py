@@ -112,6 +112,7 @@ def print_durations(what, seconds):
 
 
 @pytest.mark.long
+@pytest.mark.alone("saturates the CPU")
 def test_jobs_that_start_slowly_finish_or_never_connect_run_once_across_a_worker_drain(cluster, room):
     async def drain(framework):
         async with contextlib.AsyncExitStack() as stack:
@@ -203,6 +204,7 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
 
 @pytest.mark.long
 @pytest.mark.parametrize("home", [1, 2], ids=["direct", "forwarded"])
+@pytest.mark.alone("bounds the time of the agent's answer")
 def test_agent_keeps_its_job_when_its_node_is_frozen(own_cluster, room, home):
     cluster, room = own_cluster, own_cluster.room_on(home, room)
 
@@ -262,6 +264,7 @@ def test_agent_job_restarts_when_its_worker_is_killed(cluster, room, framework):
 
 @pytest.mark.long
 @pytest.mark.parametrize("namespace", ["servers", "clients"], ids=["near agent", "distant agent"])
+@pytest.mark.alone("uses a browser")
 def test_chromium_and_an_agent_lose_no_speech_at_the_start_of_ten_calls(tmp_path, namespace):
     async def scenario(networks, url):
         anna, lost = Agent("anna", [*networks.within("clients"), *SDKS["chromium"]]), {"agent": [], "caller": []}
@@ -426,6 +429,7 @@ def test_job_of_a_closed_worker_succeeds_after_a_minute_if_its_agent_never_joins
 
 
 @pytest.mark.parametrize("role", ["follower", pytest.param("leader", marks=pytest.mark.long)])
+@pytest.mark.alone("bounds the delay of each pong")
 def test_worker_gets_its_pongs_while_raft_cannot_commit(own_cluster, room, role):
     cluster, leader = own_cluster, own_cluster.leader()
     home = leader if role == "leader" else leader % 3 + 1

@@ -384,6 +384,7 @@ def test_chat_from_viewers_arrives_with_its_sender(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.alone("must exceed a rate limit")
 def test_chat_flood_is_limited_and_counted_while_media_continues(cluster, room):
     async def limited():
         return [await metric(cluster, 2, "audience_messages_limited_total", outcome) for outcome in ("withheld", "dropped")]

@@ -100,6 +100,7 @@ def test_call_behind_a_balancer_survives_a_graceful_stop_and_a_kill(url, own_clu
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the time to join and to resume")
 def test_call_behind_a_balancer_survives_a_freeze(request, url, own_cluster, room, tmp_path):
     balancer, room = request.node.callspec.params["url"], own_cluster.room_on(1, room)
 

@@ -6,7 +6,7 @@ import pytest
 import test_js
 from cluster import Cluster
 
-pytestmark = pytest.mark.no_colocation
+pytestmark = [pytest.mark.no_colocation, pytest.mark.alone("uses a browser")]
 
 
 def long(*values):

@@ -47,6 +47,7 @@ def test_participant_learns_its_own_quality_and_that_of_a_publisher_on_another_n
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the time to report a loss")
 def test_stopped_publisher_is_lost_on_another_node_until_it_continues(cluster, room):
     async def scenario():
         publisher = Agent("publisher", [sys.executable, PYTHON / "agent.py"])
@@ -71,6 +72,7 @@ def test_stopped_publisher_is_lost_on_another_node_until_it_continues(cluster, r
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the time to report a loss")
 def test_voice_that_stops_after_a_takeover_is_lost(own_cluster, room):
     async def scenario():
         publisher = Agent("publisher", [sys.executable, PYTHON / "agent.py"])

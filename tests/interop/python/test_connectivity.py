@@ -12,6 +12,8 @@ from join_latency import delayed_link, start_server
 from media import token, until
 from test_go import program  # noqa: F401
 
+pytestmark = pytest.mark.alone("uses a browser")
+
 SECURE_URLS = ["wss://node1.test", "wss://node2.test"]
 PLAIN_URLS = ["ws://node1.test:7880", "ws://node2.test:7880"]
 PATHS = ["udp", "tcp", "turn-udp", "turn-tcp", "turn-tls"]

@@ -24,6 +24,8 @@ from test_ingress import create_ingress
 from test_recording import mix
 from whip import ffmpeg, participants, plays
 
+pytestmark = pytest.mark.alone("uses a browser")
+
 MARKUP = '<b id="markup">a&amp;/../?#%</b>'
 PRIVATE = "not-for-the-console"
 TIMEOUT = 40

@@ -6,6 +6,8 @@ import os
 import pytest
 from media import Client, together, until
 
+pytestmark = pytest.mark.alone("bounds the frame rate and loss")
+
 SECONDS = float(os.environ.get("FLOTILLA_COUNT_SECONDS", "60"))
 
 

@@ -110,6 +110,7 @@ def test_player_without_a_subscription_permission_replaces_nobody(cluster, room)
 
 
 @pytest.mark.parametrize("unknown", ["key", pytest.param("session", marks=pytest.mark.long)])
+@pytest.mark.alone("must exceed a rate limit")
 def test_unknown_keys_and_sessions_are_limited_while_known_ones_work(room, unknown):
     async def scenario(run):
         url, key = cluster.url(1), (await ingress(run)).stream_key

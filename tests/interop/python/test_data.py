@@ -18,6 +18,7 @@ pytestmark = pytest.mark.no_colocation
 COUNT = 10_000
 
 
+@pytest.mark.alone("saturates the CPU")
 def test_ten_thousand_reliable_messages_arrive_once_and_in_order(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")
@@ -149,6 +150,7 @@ class CuttingBalancer(Balancer):
 
 
 @pytest.mark.long
+@pytest.mark.alone("counts packets in 0.3 s")
 def test_move_from_a_node_with_stalled_sessions_stops_its_media_and_keeps_messages_in_order(own_cluster, room):
     cluster, former = own_cluster, own_cluster.node(2)
 

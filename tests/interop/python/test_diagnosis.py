@@ -139,6 +139,7 @@ async def browsers(inside, room, *hosts):
         await asyncio.gather(anna.end(), ben.end(), return_exceptions=True)
 
 
+@pytest.mark.alone("bounds the loss of each hop")
 def test_lossy_hop_is_named_during_and_after_the_call(networks, room):
     command = command_in(networks, "node1", room)
 
@@ -175,6 +176,7 @@ def test_unknown_room_or_identity_gets_one_line(cluster, room):
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_lossy_hop_of_browsers_with_simulcast_is_named(networks, room):
     async def scenario(inside):
         async with browsers(inside, room, "198.18.1.1", "198.18.1.2"):
@@ -186,6 +188,7 @@ def test_lossy_hop_of_browsers_with_simulcast_is_named(networks, room):
 
 @pytest.mark.long
 @pytest.mark.parametrize("sdk", ["python", "chromium"])
+@pytest.mark.alone("bounds the measured loss")
 def test_audio_copies_do_not_hide_the_loss_of_a_downlink(networks, room, sdk):
     command = command_in(networks, "node1", room)
 
@@ -207,6 +210,7 @@ def test_audio_copies_do_not_hide_the_loss_of_a_downlink(networks, room, sdk):
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the loss of each hop")
 def test_lasting_loss_of_an_uplink_never_counts_on_later_hops(networks, room):
     """The publisher probes with padding, whose losses are never repaired."""
     command = command_in(networks, "node1", room)
@@ -222,6 +226,7 @@ def test_lasting_loss_of_an_uplink_never_counts_on_later_hops(networks, room):
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_narrow_downlink_is_named_with_its_estimate(networks, room):
     command = command_in(networks, "node1", room)
 
@@ -240,6 +245,7 @@ def test_narrow_downlink_is_named_with_its_estimate(networks, room):
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_long_link_shows_its_round_trip_and_its_loss(tmp_path, room):
     """Anna only publishes, so no receiver report gives her round trip. Her retransmissions reach ben late."""
     rtt = 150
@@ -310,6 +316,7 @@ def test_silent_nodes_are_named_and_the_rest_is_shown_without_a_quorum(own_clust
 
 @pytest.mark.long
 @pytest.mark.parametrize("hop", HOPS, ids=lambda hop: hop.split()[0])
+@pytest.mark.alone("joins under the default load limits")
 def test_hop_without_any_media_is_named(networks, room, hop):
     """A client's RTCP and connectivity checks still pass."""
     command = command_in(networks, "node1", room)
@@ -325,6 +332,7 @@ def test_hop_without_any_media_is_named(networks, room, hop):
 
 
 @pytest.mark.long
+@pytest.mark.alone("needs a node without other stalls")
 def test_stalled_node_and_publisher_that_cannot_resume_are_named(own_cluster, room):
     command = command_on(own_cluster, 2, room)
 

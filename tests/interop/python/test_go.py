@@ -19,7 +19,8 @@ def compile_go(command, package, name):
     # These settings shorten the first build: no inlining, no debug data, fewer garbage collections.
     environment = dict(os.environ, CGO_ENABLED="0", GOGC="400")
     quick = ["-trimpath", "-gcflags=all=-l -dwarf=false", "-ldflags=-s -w"]
-    subprocess.run(["go", *command, *quick, "-o", target, package], cwd=GO, env=environment, timeout=1200, check=True)
+    # Tests of other files may run meanwhile, and they get the CPU first.
+    subprocess.run(["nice", "-n", "19", "go", *command, *quick, "-o", target, package], cwd=GO, env=environment, timeout=1200, check=True)
     return target
 
 
@@ -76,6 +77,7 @@ def test_go_sdk_publishes_only_enabled_codecs(program):
 
 @pytest.mark.long
 @pytest.mark.no_colocation
+@pytest.mark.alone("uses a browser")
 def test_chromium_hears_g711_from_the_go_sdk(program, cluster):
     nodes = [{"url": cluster.url(n)} for n in (1, 2, 3)]
     test_js.run("g711.test.mjs", 120, FLOTILLA_NODES=json.dumps(nodes), FLOTILLA_GO=str(program))

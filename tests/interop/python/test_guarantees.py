@@ -19,6 +19,8 @@ from media import Client, together, token, until, without_sdk_logs
 from test_audience import TIMEOUT, await_count, await_disconnect, call, sid, until_equal
 from whip import VP8, libdatachannel, libdatachannel_player, offer, participants, send, write_clip
 
+pytestmark = pytest.mark.alone("saturates the CPU")
+
 Reason = rtc.DisconnectReason
 AUDIENCE_AFTER = 3
 VIDEO = {"width": 160, "height": 90, "fps": 5}

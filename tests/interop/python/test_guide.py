@@ -19,6 +19,7 @@ def machines(tmp_path):
         yield running
 
 
+@pytest.mark.alone("uses a browser")
 def test_tutorial_leads_from_the_binary_to_a_call_between_a_browser_and_python(machines):
     start, install, write_page, echo, call_api = code_blocks((ROOT / "docs/getting-started.md").read_text())
     # The machines reach no registry, so links to the same SDK versions replace the installation.
@@ -45,12 +46,14 @@ def test_tutorial_leads_from_the_binary_to_a_call_between_a_browser_and_python(m
     browser.wait(20)
 
 
+@pytest.mark.alone("joins under the default load limits")
 def test_guide_leads_from_the_package_to_a_call_over_tls(machines):
     anna, ben = machines.follow_guide()
 
     machines.call(f"wss://{DOMAIN}", {"anna": anna, "ben": ben})
 
 
+@pytest.mark.alone("joins under the default load limits")
 def test_readme_leads_from_the_binary_to_a_call(machines):
     machines.install_binary()
 

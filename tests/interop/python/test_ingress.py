@@ -129,6 +129,7 @@ def test_ingress_is_valid_in_another_region(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.alone("bounds the time of a refusal")
 def test_ingress_api_speaks_json_and_refuses_what_needs_a_worker(cluster, room):
     whip = {"inputType": "WHIP_INPUT", "roomName": room, "participantIdentity": "obs"}
 

@@ -33,22 +33,26 @@ def run(name, seconds, only=".", **environment):
 
 
 @pytest.mark.no_colocation
+@pytest.mark.alone("keeps a core busy")
 def test_node_sdk_exchanges_media_and_data(cluster):
     nodes = [{"number": n, "url": cluster.url(n)} for n in (1, 2, 3)]
     run("rtc_node.test.mjs", 180, FLOTILLA_NODES=json.dumps(nodes))
 
 
 @pytest.mark.no_colocation
+@pytest.mark.alone("uses a browser")
 def test_chromium_negotiates_per_track_codecs_stereo_audio_and_data_tracks(cluster):
     nodes = [{"number": n, "url": cluster.url(n)} for n in (1, 2, 3)]
     run("codecs.test.mjs", 600, FLOTILLA_NODES=json.dumps(nodes))
 
 
 @pytest.mark.no_colocation
+@pytest.mark.alone("uses a browser")
 def test_chromium_lists_no_departed_speaker_or_participant(cluster):
     run("session.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 
 
+@pytest.mark.alone("uses a browser")
 def test_chromium_stops_the_transceiver_of_an_unpublished_track(cluster):
     run("unpublish.test.mjs", 120, "^unpublishing.*two", FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 
@@ -57,11 +61,13 @@ def test_chromium_stops_the_transceiver_of_an_unpublished_track(cluster):
 @pytest.mark.no_colocation
 @pytest.mark.parametrize("sections", ["stopped", "inactive"])
 @pytest.mark.parametrize("mode", ["one connection", "two connections"])
+@pytest.mark.alone("uses a browser")
 def test_chromium_republishes_its_microphone_300_times_without_a_reconnect(cluster, mode, sections):
     nodes = [{"url": cluster.url(n)} for n in (1, 2, 3)]
     run("unpublish.test.mjs", 1000, f"^300 {sections} sections, {mode}$", FLOTILLA_NODES=json.dumps(nodes))
 
 
+@pytest.mark.alone("uses a browser")
 def test_chromium_gets_no_unattached_video_and_no_encryption_error(cluster):
     run("subscriber.test.mjs", 300, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 
@@ -70,10 +76,12 @@ def test_slow_werift_clients_connect(cluster):
     run("werift.test.mjs", 180, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2)]))
 
 
+@pytest.mark.alone("uses a browser")
 def test_demo_page_plays_media_across_nodes(tmp_path):
     run_demo(tmp_path, "demo_page.test.mjs")
 
 
+@pytest.mark.alone("uses a browser")
 def test_demo_call_survives_region_failures(tmp_path):
     run_demo(tmp_path, "demo_regions.test.mjs", "--regions", "3")
 

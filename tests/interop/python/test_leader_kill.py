@@ -8,6 +8,8 @@ import pytest
 from livekit import api
 from media import KEY, SECRET, Client, until
 
+pytestmark = pytest.mark.alone("bounds the time until joins resume")
+
 
 class Prober:
     """Sends a lossy data packet every 5 ms, so that the test can measure delivery gaps."""

@@ -15,6 +15,7 @@ from cluster import Cluster
 from livekit import api, rtc
 from livekit.protocol import rtc as signal
 from media import Client, together, token, until
+from test_audience import until_equal
 from test_js import run
 from test_keys import response
 
@@ -80,6 +81,7 @@ async def places_elsewhere(cluster, room, expected):
         await asyncio.sleep(0.3)
 
 
+@pytest.mark.alone("uses a browser")
 def test_chromium_obeys_enabled_codecs_and_the_video_subscription_limit(cluster):
     run("limits.test.mjs", 240, FLOTILLA_NODES=json.dumps([{"url": cluster.url(n)} for n in (1, 2, 3)]))
 
@@ -94,6 +96,10 @@ def test_size_and_count_limits_give_livekit_errors(cluster, room):
 
             def create(name="other", **options):
                 return server.room.create_room(api.CreateRoomRequest(name=name, **options))
+
+            async def data_tracks():
+                info = await server.room.get_participant(api.RoomParticipantIdentity(room=room, identity="anna"))
+                return [track.name for track in info.data_tracks]
 
             for most, call in (
                 (10, lambda size: update(metadata="m" * size)),
@@ -115,6 +121,8 @@ def test_size_and_count_limits_give_livekit_errors(cluster, room):
             with pytest.raises(Exception, match="(?i)limit"):
                 await publish(name="c")
             await tracks[0].unpublish()
+            # The SDK returns before it sends this request, so its next one can arrive first.
+            await until_equal(data_tracks, ["b"], "the list of data tracks")
             await publish(name="c")
 
             socket = await http.ws_connect(f"{cluster.url(1)}/rtc?access_token={token(room, 'ben')}")
@@ -127,10 +135,21 @@ def test_size_and_count_limits_give_livekit_errors(cluster, room):
                 await socket.send_bytes(signal.SignalRequest(publish_data_track_request=track).SerializeToString())
                 answer = await response(socket, "request_response", "publish_data_track_response")
                 assert answer.request_response.reason == reason
+            # A node applies requests in order, so a client at the limit need not wait for its unpublish.
+            for request in (
+                {"publish_data_track_request": {"pub_handle": 2, "name": "b"}},
+                {"unpublish_data_track_request": {"pub_handle": 1}},
+                {"publish_data_track_request": {"pub_handle": 3, "name": "c"}},
+            ):
+                await socket.send_bytes(signal.SignalRequest(**request).SerializeToString())
+            for name in "bc":
+                answer = await response(socket, "request_response", "publish_data_track_response")
+                assert answer.publish_data_track_response.info.name == name, answer
 
     asyncio.run(scenario())
 
 
+@pytest.mark.alone("keeps a core busy")
 def test_limits_hold_after_a_takeover_by_a_node_at_its_track_limit(room):
     async def scenario(cluster):
         balancer = Balancer([cluster.node(3).port])
@@ -223,6 +242,7 @@ def test_stopped_client_misses_reliable_data_beyond_the_buffer_limit(room):
         asyncio.run(scenario(cluster))
 
 
+@pytest.mark.alone("joins under a commit delay limit of 40 ms")
 def test_node_refuses_new_calls_with_retry_after_while_its_commits_are_late():
     async def scenario(cluster):
         async with aiohttp.ClientSession() as http:

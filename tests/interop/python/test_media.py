@@ -89,6 +89,7 @@ def test_h264_video_reaches_a_subscriber_on_another_node(cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.alone("needs CPU for the top layer")
 def test_simulcast_layer_change_switches_the_received_resolution(cluster, room):
     async def scenario():
         one = Client(cluster.url(1), room, "one")

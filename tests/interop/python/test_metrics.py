@@ -66,6 +66,7 @@ async def call(urls, room):
             yield anna
 
 
+@pytest.mark.alone("keeps a core busy")
 def test_every_query_of_the_dashboard_and_the_alerts_has_data(tmp_path, room):
     dashboard = json.loads((MONITORING / "dashboard.json").read_text())
     panels = {panel["title"]: [one["expr"] for one in panel.get("targets", [])] for panel in dashboard["panels"]}

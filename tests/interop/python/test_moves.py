@@ -62,6 +62,7 @@ class Call:
         await asyncio.gather(*(participant.close() for participant in self.participants))
 
 
+@pytest.mark.alone("six joins must precede the rebalancing")
 def test_rebalancing_spreads_participants_evenly(even_cluster, room):
     async def scenario():
         call = Call(even_cluster, room, [even_cluster.node(1).port])
@@ -81,6 +82,7 @@ def test_rebalancing_spreads_participants_evenly(even_cluster, room):
     asyncio.run(scenario())
 
 
+@pytest.mark.alone("keeps a core busy")
 def test_every_node_can_be_drained_and_restarted(own_cluster, room):
     cluster = own_cluster
 

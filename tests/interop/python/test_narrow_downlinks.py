@@ -12,6 +12,8 @@ from driver import JS, Agent
 from media import token, until
 from networks import Networks
 
+pytestmark = pytest.mark.alone("uses a browser")
+
 CAMERA = ["node", JS / "agent_camera.mjs"]
 MIDDLE, TOP = 360, 720
 # The router forwards this address to one node, as a load balancer does.

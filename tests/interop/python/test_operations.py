@@ -107,6 +107,7 @@ def call(cloud, first, second):
     return asyncio.run(scenario())
 
 
+@pytest.mark.alone("joins under the default load limits")
 def test_livekit_file_for_a_vm_gives_a_udp_call_inside_the_port_range(cloud, host):
     rtc = {"use_external_ip": True, "stun_servers": [f"{OUTSIDE}:3478"], "tcp_port": 7881}
     host.configure(
@@ -180,6 +181,7 @@ def test_bad_file_fails_the_start_and_the_check(host, settings, parts):
     assert_start_and_check_refuse(host, *parts)
 
 
+@pytest.mark.alone("joins under the default load limits")
 def test_relays_use_the_advertised_address_behind_a_nat_without_hairpinning(cloud, hosts):
     for host in hosts:
         configure(host, {"rtc": {"node_ip": host.public}, "room": {"colocate_up_to": 0}}, advertise=f"{host.ip}:7890")

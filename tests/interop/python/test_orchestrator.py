@@ -18,6 +18,8 @@ from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
 from media import until
 from orchestrator import Orchestrator
 
+pytestmark = pytest.mark.alone("joins under the default load limits")
+
 IDENTITIES = ("anna", "ben", "cleo")
 KINDS = ("audio", "data")
 

@@ -11,6 +11,8 @@ from media import until
 from networks import METRICS_PORT
 from test_narrow_downlinks import BALANCER, CAMERA, Participant, balance_to, kill_home, networks  # noqa: F401
 
+pytestmark = pytest.mark.alone("uses a browser")
+
 # Both have version 2 in their first byte. The second byte is RTCP's packet type.
 RTP, RTCP = (f"meta l4proto udp @th,64,2 2 @th,72,8 {operator} 200-207" for operator in ("!=", "=="))
 # The period is prime, so that the bursts drop the same share of first transmissions and of copies.

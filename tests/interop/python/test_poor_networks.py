@@ -11,7 +11,7 @@ from driver import JS, PYTHON, Agent
 from media import until
 from test_go import program, run_with  # noqa: F401
 
-pytestmark = pytest.mark.no_colocation
+pytestmark = [pytest.mark.no_colocation, pytest.mark.alone("uses browsers and bounds latency")]
 
 URLS = ["ws://198.18.1.1:7880", "ws://198.18.1.2:7880"]
 CHROMIUM = ["node", JS / "agent_chromium.mjs"]

@@ -154,6 +154,7 @@ async def track_of(url, room, mime):
     return sids[mime]
 
 
+@pytest.mark.alone("bounds the times of recorded audio")
 def test_automatic_egress_records_an_agent_and_a_caller_on_their_own_channels(single, room):
     url, port = single.url(1), free_port()
 
@@ -204,6 +205,7 @@ def test_automatic_egress_records_an_agent_and_a_caller_on_their_own_channels(si
     assert audio.beeps(HIGH, RIGHT)[-1][1] < muted_at - file.started_at / 1e9 + 1 < audio.beeps(LOW, LEFT)[-1][1]
 
 
+@pytest.mark.alone("bounds the gap in a recording on default settings")
 def test_both_parts_in_a_folder_play_after_a_kill(room, tmp_path):
     async def has_audio(path):
         await until(lambda: path.exists() and path.stat().st_size > 20_000, 30, f"{path.name} grows")
@@ -221,8 +223,11 @@ def test_both_parts_in_a_folder_play_after_a_kill(room, tmp_path):
         for path, node in zip(paths, (3, successor)):
             assert Audio(path).heard(LOW) > 0.3
             assert f"{path.name} is on node {node}" in info.details
+        gap = egress.stopped_at - egress.started_at - sum(Audio(path).heard(LOW) for path in paths)
+        print(f"{gap:.2f} s are missing")
+        assert gap <= GAP_MAX
 
-    with recording_cluster(directory=str(tmp_path)) as cluster:
+    with Cluster.running(settings={"recording": {"directory": str(tmp_path)}}, default_settings=True) as cluster:
         asyncio.run(scenario(cluster, cluster.room_on(3, room)))
 
 
@@ -261,6 +266,7 @@ def test_a_store_on_the_nodes_own_address_is_refused(cluster, room):
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_a_long_call_on_a_poor_link_keeps_its_length_and_its_channels_aligned(single, s3, room, tmp_path):
     # Both sides beep at the same times. Without a correction, their clocks end 0.24 s apart after ten minutes.
     period, beep, drift = 2, 0.4, 200e-6
@@ -314,6 +320,7 @@ def test_a_long_call_on_a_poor_link_keeps_its_length_and_its_channels_aligned(si
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_each_file_in_s3_survives_the_kill_of_its_node(s3, room, tmp_path):
     async def kill_once(cluster, count):
         leader = cluster.leader()
@@ -343,6 +350,7 @@ def test_each_file_in_s3_survives_the_kill_of_its_node(s3, room, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("codec, extension", [("OPUS", ".ogg"), ("VP8", ".webm"), ("VP9", ".webm"), ("H264", ".mp4")])
+@pytest.mark.alone("uses a browser")
 def test_track_egress_plays_after_a_kill(s3, room, tmp_path, codec, extension):
     async def scenario(cluster, room):
         url = cluster.url(1)
@@ -413,6 +421,7 @@ def test_wrong_credentials_fail_before_any_media(single, s3, room):
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
 def test_write_only_credentials_store_the_file(single, s3, room, tmp_path):
     async def scenario():
         async with recorded_tone(single.url(1), room, s3.upload("writer")) as egress:
@@ -423,6 +432,7 @@ def test_write_only_credentials_store_the_file(single, s3, room, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
 def test_an_encrypted_track_fails_its_egress_and_is_left_out_of_a_mix(single, room):
     url, keys = single.url(1), rtc.E2EEOptions(rtc.KeyProviderOptions(shared_key=b"a key that no node has"))
 
@@ -457,6 +467,7 @@ def test_a_full_disk_leaves_a_file_that_plays(room, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
 def test_nothing_is_lost_if_the_store_returns(single, s3, room, tmp_path):
     async def scenario():
         async with recorded_tone(single.url(1), room, s3.upload()) as egress:
@@ -485,6 +496,7 @@ def test_temporary_objects_play_if_the_store_stays_down(s3, room, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
 def test_a_full_node_passes_a_recording_on(room, tmp_path):
     async def scenario(cluster):
         url, names = cluster.url(1), [cluster.room_on(1, f"{room}-{count}") for count in range(2)]
@@ -502,6 +514,7 @@ def test_a_full_node_passes_a_recording_on(room, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault, gap_max", [("drain", 1), ("freeze", GAP_MAX)])
+@pytest.mark.alone("bounds the gap in a recording")
 def test_another_node_continues_in_s3(s3, room, tmp_path, fault, gap_max):
     async def scenario(cluster, room):
         async with recorded_tone(cluster.url(1), room, s3.upload()) as egress:
@@ -525,6 +538,7 @@ def test_another_node_continues_in_s3(s3, room, tmp_path, fault, gap_max):
 
 @pytest.mark.long
 @pytest.mark.parametrize("key, kill", [("recorder", False), ("recorder", True), ("writer", False)])
+@pytest.mark.alone("uses a browser")
 def test_a_large_file_is_a_multipart_upload(s3, room, tmp_path, key, kill):
     clip = write_clip(tmp_path, "--width=960", "--kbps=5000")
 
@@ -556,6 +570,7 @@ def test_a_large_file_is_a_multipart_upload(s3, room, tmp_path, key, kill):
 
 @pytest.mark.long
 @pytest.mark.parametrize("caller_returns", [False, True])
+@pytest.mark.alone("bounds the gap in a recording")
 def test_a_restored_backup_replaces_no_finished_file(s3, room, tmp_path, caller_returns):
     async def scenario(cluster):
         node = cluster.node(1)
@@ -582,6 +597,7 @@ def test_a_restored_backup_replaces_no_finished_file(s3, room, tmp_path, caller_
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
 def test_removing_the_recorder_of_a_dead_node_ends_its_egress(s3, room, tmp_path):
     async def scenario(cluster):
         # The leader survives, so the removal precedes the takeover.
@@ -604,6 +620,7 @@ def test_removing_the_recorder_of_a_dead_node_ends_its_egress(s3, room, tmp_path
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
 def test_the_rest_gets_its_own_file_if_another_region_has_made_the_file(single, s3, room, tmp_path):
     name = f"{room}/call.ogg"
 
@@ -632,6 +649,7 @@ def test_the_rest_gets_its_own_file_if_another_region_has_made_the_file(single, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("source", ["template", "media"])
+@pytest.mark.alone("bounds the gap in a recording")
 def test_start_egress_records_a_mix_or_a_track(single, s3, room, tmp_path, source):
     async def scenario():
         async with together(Client(single.url(1), room, "caller")) as (caller,):
@@ -652,6 +670,7 @@ def test_start_egress_records_a_mix_or_a_track(single, s3, room, tmp_path, sourc
 
 @pytest.mark.long
 @pytest.mark.parametrize("codec", ["PCMU", "PCMA"])
+@pytest.mark.alone("bounds the gap in a recording")
 def test_g711_is_recorded_as_opus(program, single, codec):  # noqa: F811
     url = single.url(1)
     nodes = json.dumps(3 * [{"url": url}])
@@ -667,6 +686,7 @@ def test_g711_is_recorded_as_opus(program, single, codec):  # noqa: F811
 
 
 @pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
 def test_the_backup_region_continues_in_s3(s3, room, tmp_path):
     regions = ["fra", "nyc", "sin"]
 
@@ -693,6 +713,7 @@ def test_the_backup_region_continues_in_s3(s3, room, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("content", ["mix", "track"])
+@pytest.mark.alone("bounds the time of the mute")
 def test_a_muted_track_is_not_recorded_although_its_publisher_sends(single, room, content):
     url = single.url(1)
 

@@ -270,6 +270,7 @@ def test_validation_finds_a_room_of_another_region_only_while_it_exists(room):
 
 
 @pytest.mark.long
+@pytest.mark.alone("saturates the CPU")
 def test_fifteen_regions_carry_calls_and_the_clients_of_a_killed_one_keep_their_sids():
     async def scenario(cluster):
         async with contextlib.AsyncExitStack() as stack:

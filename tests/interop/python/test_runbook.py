@@ -10,6 +10,8 @@ from cloud import Endpoint
 from cluster import Cluster
 from machines import ADDRESSES, Machines
 
+pytestmark = pytest.mark.alone("uses the default failure detection")
+
 CONFIG, DATA = "--config /etc/flotilla/flotilla.yaml", "/var/lib/flotilla"
 # The unit's user and its capability to open port 443.
 AS_SERVICE = "setpriv --reuid flotilla --regid flotilla --init-groups --{inh,ambient}-caps=+net_bind_service flotilla"

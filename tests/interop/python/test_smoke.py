@@ -4,10 +4,12 @@ import asyncio
 import sys
 import time
 
+import pytest
 from balancer import Balancer
 from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
 
 
+@pytest.mark.alone("keeps a core busy")
 def test_call_survives_sigkill_of_one_of_three_nodes(own_cluster, room):
     room = own_cluster.room_on(1, room)
 

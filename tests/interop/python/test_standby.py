@@ -32,6 +32,8 @@ AGENTS = {
 }
 RESTORED = "session restored on its standby"
 SEND_CREDIT = 8192
+# This allows for an election and a key frame. A client that waits for its ping timeout has a gap of 10 s or more.
+GAP_MS_MAX = 4000
 
 
 @contextlib.contextmanager
@@ -140,6 +142,7 @@ async def resumed(agents, since):
 
 
 @pytest.mark.parametrize(("name", "has_encoder"), [("node", False), pytest.param("chromium", True, marks=pytest.mark.long)])
+@pytest.mark.alone("bounds the video gap")
 def test_standby_continues_media_and_enforces_permissions_before_the_resume(cluster, room, tmp_path, name, has_encoder):
     room = cluster.room_on(1, room)
 
@@ -171,6 +174,27 @@ def test_standby_continues_media_and_enforces_permissions_before_the_resume(clus
     asyncio.run(scenario())
 
 
+@pytest.mark.alone("bounds the media gap on default settings")
+def test_call_survives_a_freeze_on_default_settings(room):
+    async def scenario(cluster, room):
+        async with call(cluster, room, "python", "chromium") as agents:
+            await await_standby(cluster, 2)
+            assert set(cluster.homes(room).values()) == {1}
+            since = now_ms()
+            for agent in agents:
+                agent.longest_gaps.clear()
+            async with on_standby(cluster, 1, agents):
+                assert_no_resume(agents, since)
+                gaps = {(agent.identity, *stream): gap for agent in agents for stream, gap in agent.longest_gaps.items()}
+                print(gaps)
+                assert max(gaps.values()) < GAP_MS_MAX, gaps
+                # The home stays frozen and the balancer resets nothing, so only their ping timeout makes the clients resume.
+                await resumed(agents, since)
+
+    with Cluster.running(metrics=True, default_settings=True) as cluster:
+        asyncio.run(scenario(cluster, cluster.room_on(1, room)))
+
+
 def test_forwarded_client_resumes_and_libdatachannel_stream_continues(cluster, room, tmp_path):
     room = cluster.room_on(1, room)
 
@@ -197,6 +221,7 @@ def test_forwarded_client_resumes_and_libdatachannel_stream_continues(cluster, r
     [(("python", "chromium"), 2), (("python", "firefox"), 2), (("old-python", "old-chromium"), 4)],
     ids=["chromium", "firefox", "oldest"],
 )
+@pytest.mark.alone("uses a browser")
 def test_call_survives_two_silent_failures(cluster, room, names, connections):
     room = cluster.room_on(1, room)
 
@@ -229,6 +254,7 @@ class DelayingBalancer(Balancer):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["chromium", "firefox"])
+@pytest.mark.alone("uses a browser")
 def test_client_keeps_a_standby_if_the_answer_to_its_ice_restart_is_late(cluster, room, name):
     room = cluster.room_on(1, room)
 
@@ -247,6 +273,7 @@ def test_client_keeps_a_standby_if_the_answer_to_its_ice_restart_is_late(cluster
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_media_continues_after_a_restart_of_the_standby(cluster, room):
     room = cluster.room_on(1, room)
 
@@ -266,6 +293,7 @@ def test_media_continues_after_a_restart_of_the_standby(cluster, room):
 
 @pytest.mark.long
 @pytest.mark.parametrize("browser", ["chromium", "firefox"])
+@pytest.mark.alone("uses a browser")
 def test_forwarded_browser_resumes_while_its_home_is_frozen(cluster, room, browser):
     room = cluster.room_on(1, room)
 
@@ -280,6 +308,7 @@ def test_forwarded_browser_resumes_while_its_home_is_frozen(cluster, room, brows
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_mute_before_the_resume_holds_after_it(cluster, room):
     room = cluster.room_on(1, room)
 
@@ -300,6 +329,7 @@ def test_mute_before_the_resume_holds_after_it(cluster, room):
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["node", "chromium"])
+@pytest.mark.alone("uses a browser")
 def test_removal_before_the_resume_stops_media_and_disconnects(cluster, room, name):
     room = cluster.room_on(1, room)
 
@@ -330,6 +360,7 @@ async def assert_only_a_resume_restores_media(cluster, agents):
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_without_the_setting_media_waits_for_the_resume(room):
     async def scenario(cluster):
         async with call(cluster, cluster.room_on(1, room), "python", "chromium") as agents:
@@ -350,6 +381,7 @@ def watch_encoder(url, room):
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_unreachable_standby_harms_neither_call_nor_resume(room, tmp_path):
     networks = Networks(tmp_path)
 
@@ -393,6 +425,7 @@ def test_unreachable_standby_harms_neither_call_nor_resume(room, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.alone("uses a browser")
 def test_media_continues_for_minutes_without_standby_and_quorum(cluster, room, tmp_path):
     room = cluster.room_on(1, room)
     # The send credit of audio lasts 164 s.

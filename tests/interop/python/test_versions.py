@@ -5,8 +5,11 @@ import pathlib
 import sys
 import time
 
+import pytest
 from balancer import Balancer
 from driver import JS, PYTHON, Agent, assert_undisturbed, wait_for_media
+
+pytestmark = pytest.mark.alone("uses a browser")
 
 OLDEST = pathlib.Path(sys.prefix) / "oldest"
 

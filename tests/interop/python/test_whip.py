@@ -76,6 +76,7 @@ def test_ffmpeg_publishes_as_the_dtls_client(cluster, room):
 
 @pytest.mark.no_colocation
 @pytest.mark.parametrize("widths", ["480 320 160", *long("640 480 320 160", "160 480")])
+@pytest.mark.alone("keeps a core busy")
 def test_simulcast_without_declared_sizes_gives_each_player_a_fitting_layer(cluster, room, tmp_path, widths):
     sizes = [(width, width * 9 // 16) for width in map(int, widths.split())]
     clips = [write_clip(tmp_path, f"--width={width}", f"--kbps={width // 2}") for width, _ in sizes]
@@ -115,6 +116,7 @@ def test_late_sdk_client_starts_from_the_last_key_frame_of_ffmpeg(cluster, room)
 
 
 @pytest.mark.no_colocation
+@pytest.mark.alone("uses a browser")
 def test_chromium_plays_with_whep_and_publishes_with_whip(cluster):
     nodes = json.dumps([{"url": cluster.url(node)} for node in (1, 2, 3)])
     test_js.run("whip.test.mjs", 300, FLOTILLA_NODES=nodes, FLOTILLA_ENCODER=json.dumps(ENCODER, default=str))

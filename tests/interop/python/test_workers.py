@@ -29,6 +29,14 @@ IN_CI = {
     "fault_dial_follower_killed-embedded",
     "ingress_url-redis",
 }
+TIMED = re.compile(r"_no_worker$|^(redis|tls)_|^egress_worker_full$|^fault_dial_outcome_unknown$")
+
+
+def marks(key, name):
+    if key not in IN_CI:
+        yield pytest.mark.long
+    if TIMED.search(name):
+        yield pytest.mark.alone("bounds the time of a refusal")
 
 
 def cases():
@@ -39,7 +47,7 @@ def cases():
         for bus in [first] if first in (*REDIS_BUSES, "embedded") else ["redis", "embedded"]:
             found[f"{name}-{bus}"] = name, bus
     assert IN_CI <= set(found)
-    return [pytest.param(*case, id=key, marks=[] if key in IN_CI else pytest.mark.long) for key, case in found.items()]
+    return [pytest.param(name, bus, id=key, marks=list(marks(key, name))) for key, (name, bus) in found.items()]
 
 
 def files_with(folder, text):
