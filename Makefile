@@ -126,10 +126,10 @@ unit-system: setup build ## run the Rust tests in `system` modules, harness unit
 
 interop: interop-parallel interop-alone ## test LiveKit's SDKs and browsers against real clusters
 
-interop-parallel: need-root+go setup build
+interop-parallel: need-root+go setup build ## run only the first pass of `make interop`
 	$(PYTEST_PARALLEL) -v --durations=10 -m 'not long and not alone' tests/interop/python
 
-interop-alone: need-root+go setup build
+interop-alone: need-root+go setup build ## run only its second pass: the tests marked `alone`
 	mkdir -p artifacts
 	$(PYTEST) -v --durations=10 -m 'not long and alone' tests/interop/python
 
