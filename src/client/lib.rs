@@ -6,6 +6,7 @@
 
 mod peer;
 mod resume;
+mod sdk;
 mod signal;
 mod tap;
 pub mod tunnel;
@@ -28,6 +29,7 @@ use webrtc::data_channel::DataChannel;
 use crate::tunnel::Tunnel;
 
 pub use peer::Sender;
+pub use sdk::Sdk;
 pub use signal::{Refused, Server, resolve, system_tls};
 pub use tap::{Reading, Tap};
 
@@ -79,8 +81,8 @@ pub struct Options {
     pub url: String,
     /// LiveKit access token (JWT) for joining the room.
     pub token: String,
-    /// The SDK that the client reports. A node's work for a client depends on it.
-    pub sdk: &'static str,
+    /// The SDK that the client reports and imitates. A node's work for a client depends on it.
+    pub sdk: Sdk,
     /// Subscribes to all tracks automatically.
     pub auto_subscribe: bool,
     /// Local address on which ICE candidates are gathered, e.g. `127.0.0.1:0`.
@@ -117,7 +119,7 @@ impl Options {
         Self {
             url: url.to_owned(),
             token,
-            sdk: "rust",
+            sdk: Sdk::Rust,
             auto_subscribe: true,
             bind: "127.0.0.1:0".to_owned(),
             feedback: true,
@@ -276,6 +278,7 @@ impl Client {
             resumes: resumes.clone(),
             last_response_at: Instant::now(),
             reconnect_deadline: None,
+            owes_sync_state: false,
             socket,
             peers,
             responses: responses.clone(),
@@ -440,6 +443,8 @@ struct Driver {
     last_response_at: Instant,
     /// Deadline for the peer connections to reconnect after a resume.
     reconnect_deadline: Option<Instant>,
+    /// Whether `SyncState` follows the next answer.
+    owes_sync_state: bool,
 }
 
 /// Runs the client's session loop. Handles server messages, requests and publications one at a
@@ -541,9 +546,14 @@ impl Driver {
         }
         match leave {
             None => Step::Continue,
-            Some(leave) if leave.action() == proto::leave_request::Action::Resume => {
-                Step::Lost(Ok(()))
-            }
+            Some(leave) if leave.action() == proto::leave_request::Action::Resume => match self
+                .options
+                .sdk
+            {
+                Sdk::Android => Step::Continue,
+                Sdk::Flutter => Step::Ended(anyhow::anyhow!("Flutter joins again after any leave")),
+                _ => Step::Lost(Ok(())),
+            },
             Some(leave) => Step::Ended(anyhow::anyhow!("the server ended the session: {leave:?}")),
         }
     }
@@ -553,6 +563,12 @@ impl Driver {
             Response::Offer(offer) => {
                 let answer = self.peers.answer(offer).await?;
                 self.socket.send(Request::Answer(answer)).await?;
+                if std::mem::take(&mut self.owes_sync_state) {
+                    self.send_sync_state().await?;
+                    if self.options.sdk == Sdk::Swift {
+                        self.restart_publisher().await?;
+                    }
+                }
             }
             Response::RefreshToken(token) => {
                 self.options.token.clone_from(token);

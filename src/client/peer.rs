@@ -138,7 +138,7 @@ fn codec(mime: &str) -> (RTCRtpCodec, RtpCodecKind, u8) {
 struct Handler {
     packets: mpsc::Sender<Packet>,
     messages: mpsc::Sender<Message>,
-    received: Received,
+    received: Option<Received>,
     opened: Opened,
     up: Arc<Mutex<Option<oneshot::Sender<()>>>>,
     connection_state: watch::Sender<RTCPeerConnectionState>,
@@ -192,7 +192,7 @@ impl PeerConnectionEventHandler for Handler {
             while let Some(event) = channel.poll().await {
                 if let DataChannelEvent::OnMessage(message) = event
                     && let Ok(packet) = proto::DataPacket::decode(&message.data[..])
-                    && (!reliable || received.is_new(&packet))
+                    && (!reliable || received.as_ref().is_none_or(|all| all.is_new(&packet)))
                 {
                     let _ = messages.try_send(Message {
                         reliable,
@@ -321,7 +321,7 @@ impl Peers {
             connection_states.push(publisher_state);
         }
         let handler = |up, connection_state| Handler {
-            received: received.clone(),
+            received: options.sdk.tracks_received().then(|| received.clone()),
             opened: opened.clone(),
             packets: packets.clone(),
             messages: messages.clone(),
@@ -565,7 +565,7 @@ impl Peers {
     /// Creates an ICE restart offer for the publisher connection. ICE candidates are then buffered
     /// until the next remote description arrives.
     pub(super) async fn offer_ice_restart(&mut self) -> Result<proto::SessionDescription> {
-        self.pending_candidates = [Some(vec![]), Some(vec![])];
+        self.pending_candidates[proto::SignalTarget::Publisher as usize] = Some(vec![]);
         let options = RTCOfferOptions { ice_restart: true };
         self.offer_with(Some(options)).await
     }

@@ -12,7 +12,7 @@ use proto::signal_request::Message as Request;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::{Driver, signal};
+use super::{Driver, Sdk, signal};
 
 /// Overall resume timeout. SDKs fall back to a rejoin after about this time.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,12 +179,12 @@ impl Driver {
         !self.peers.are_up()
     }
 
-    async fn finish_resume(&mut self, reconnect: &proto::ReconnectResponse) -> Result<()> {
-        self.last_response_at = Instant::now();
-        self.reconnect_deadline = Some(self.last_response_at + RECONNECT_TIMEOUT);
+    pub(super) async fn send_sync_state(&mut self) -> Result<()> {
         let state = &self.peers.state;
         let mut data_channels = self.peers.channels.infos();
-        data_channels.extend(state.opened.infos());
+        if self.options.sdk.lists_subscriber_channels() {
+            data_channels.extend(state.opened.infos());
+        }
         let sync = proto::SyncState {
             answer: state.answer.clone(),
             offer: state.offer.clone(),
@@ -193,10 +193,26 @@ impl Driver {
             datachannel_receive_states: state.received.states(),
             ..proto::SyncState::default()
         };
-        self.socket.send(Request::SyncState(sync)).await?;
+        self.socket.send(Request::SyncState(sync)).await
+    }
+
+    pub(super) async fn restart_publisher(&mut self) -> Result<()> {
         if self.offers {
             let offer = self.peers.offer_ice_restart().await?;
             self.socket.send(Request::Offer(offer)).await?;
+        }
+        Ok(())
+    }
+
+    async fn finish_resume(&mut self, reconnect: &proto::ReconnectResponse) -> Result<()> {
+        self.last_response_at = Instant::now();
+        self.reconnect_deadline = Some(self.last_response_at + RECONNECT_TIMEOUT);
+        self.owes_sync_state = self.options.sdk.syncs_once_connected();
+        if !self.owes_sync_state {
+            self.send_sync_state().await?;
+        }
+        if self.options.sdk != Sdk::Swift {
+            self.restart_publisher().await?;
         }
         let channels = self.peers.channels.clone();
         let after = reconnect.last_message_seq;

@@ -20,10 +20,16 @@ use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::http::{StatusCode, Uri};
 use tokio_tungstenite::tungstenite::protocol::Message;
 
-use super::Options;
+use super::{Options, Sdk};
 
 /// An open signal connection, and the responses that were read ahead.
-pub(super) struct Socket(WebSocketStream<Box<dyn Io>>, VecDeque<Response>);
+pub(super) struct Socket {
+    stream: WebSocketStream<Box<dyn Io>>,
+    read_ahead: VecDeque<Response>,
+    sdk: Sdk,
+    /// Whether the SDK has overlooked a close frame.
+    is_silent: bool,
+}
 
 /// An HTTP response in place of the WebSocket.
 #[derive(Debug, thiserror::Error)]
@@ -114,10 +120,10 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
     let base = url.trim_end_matches('/');
     let base = (base.strip_prefix("http")).map_or(base.to_owned(), |rest| format!("ws{rest}"));
     let full = format!(
-        "{base}/rtc?access_token={}&auto_subscribe={}&protocol=16&sdk={}&version=1.0.0{more}",
+        "{base}/rtc?access_token={}&auto_subscribe={}&{}{more}",
         options.token,
         u8::from(options.auto_subscribe),
-        options.sdk,
+        options.sdk.query(),
     );
     let Server {
         address: server,
@@ -148,7 +154,12 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
         None => Box::new(stream),
     };
     match tokio_tungstenite::client_async(&full, stream).await {
-        Ok((stream, _)) => Ok(Socket(stream, VecDeque::new())),
+        Ok((stream, _)) => Ok(Socket {
+            stream,
+            read_ahead: VecDeque::new(),
+            sdk: options.sdk,
+            is_silent: false,
+        }),
         Err(Error::Http(answer)) => {
             let body = answer.body().clone().unwrap_or_default();
             bail!(Refused {
@@ -163,7 +174,7 @@ async fn connect(options: &Options, url: &str, more: &str) -> Result<Socket> {
 impl Socket {
     /// Receives the next signal response. Returns `None` if the server has closed the connection.
     pub(super) async fn next(&mut self) -> Result<Option<Response>> {
-        match self.1.pop_front() {
+        match self.read_ahead.pop_front() {
             Some(response) => Ok(Some(response)),
             None => self.read().await,
         }
@@ -172,19 +183,21 @@ impl Socket {
     /// Returns the SDP of the next offer, which [`Self::next`] still yields.
     pub(super) async fn peek_offer(&mut self) -> Result<String> {
         loop {
-            if let Some(Response::Offer(offer)) = self.1.back() {
+            if let Some(Response::Offer(offer)) = self.read_ahead.back() {
                 return Ok(offer.sdp.clone());
             }
             let response = self
                 .read()
                 .await?
                 .context("the server closed the connection")?;
-            self.1.push_back(response);
+            self.read_ahead.push_back(response);
         }
     }
 
     async fn read(&mut self) -> Result<Option<Response>> {
-        while let Some(frame) = self.0.next().await {
+        while !self.is_silent
+            && let Some(frame) = self.stream.next().await
+        {
             match frame {
                 Ok(Message::Binary(bytes)) => {
                     let response = proto::SignalResponse::decode(bytes)?;
@@ -192,25 +205,30 @@ impl Socket {
                         return Ok(Some(message));
                     }
                 }
+                Ok(Message::Close(_)) if self.sdk.ignores_close_frame() => self.is_silent = true,
                 Ok(Message::Close(_)) => return Ok(None),
                 Ok(_) => {}
                 Err(failure) => return Err(failure).context("the signal connection broke"),
             }
         }
-        Ok(None)
+        if self.is_silent {
+            std::future::pending().await
+        } else {
+            Ok(None)
+        }
     }
 
     pub(super) async fn send(&mut self, request: Request) -> Result<()> {
         let request = proto::SignalRequest {
             message: Some(request),
         };
-        self.0
+        self.stream
             .send(Message::Binary(request.encode_to_vec().into()))
             .await
             .context("the signal connection broke")
     }
 
     pub(super) async fn close(&mut self) {
-        let _ = self.0.close(None).await;
+        let _ = self.stream.close(None).await;
     }
 }

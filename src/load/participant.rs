@@ -109,7 +109,7 @@ impl Load {
             sends_transport_cc: true,
             timeout: JOIN_TIMEOUT,
             // Like most real clients, this SDK gets a standby candidate, which costs checkpoints.
-            sdk: "python",
+            sdk: flotilla_client::Sdk::Python,
             ..Options::new(url, token)
         }
     }

@@ -149,16 +149,13 @@ pub enum Command {
         /// The protocol to use.
         protocol: CandidateProtocol,
     },
-    /// Restores data channels late, if the client's list of channels arrives after the takeover of
-    /// its connection.
-    RestoreChannels {
-        /// The peer connection that owns the data channels.
+    /// Adds what a resuming client reports, and what the checkpoint of its connection lacked. Working
+    /// channels and media sections stay as they are.
+    CorrectPeer {
+        /// The peer connection that was taken over.
         peer: PeerId,
-        /// The client's open data channels, with their SCTP stream ids.
-        channels: Vec<(Channel, u16)>,
-        /// Sequence number of the last reliable data message forwarded from this client; see
-        /// [`Restore::sequence`].
-        sequence: u32,
+        /// The client's report. Its `transport` is ignored.
+        reported: Box<Restore>,
     },
     /// Suspends or resumes a peer connection that another node may have taken over.
     ///

@@ -709,6 +709,8 @@ impl Engine {
                 Some(Due::Offer) => {
                     let (offer, written) = peer.write_offer(now, &self.config, &mut self.rng);
                     peer.described.offered(&written.sdp);
+                    // The standby must have the offer before the client does.
+                    self.checkpoint(now, id);
                     self.push_event(Event::Offer {
                         peer: id,
                         id: offer,

@@ -6,7 +6,7 @@
 
 use flotilla_media::command::{self as engine, PeerId, PeerRole};
 use flotilla_media::event as engine_event;
-use flotilla_media::peer::snapshot::TransportSnapshot;
+use flotilla_media::peer::snapshot::{Descriptions, TransportSnapshot};
 use flotilla_signal::media::{Command, Event, Restore, Target};
 
 /// Identifies a session within this process.
@@ -50,6 +50,8 @@ pub struct Transports {
     pub publisher: Option<Box<TransportSnapshot>>,
     /// The connection that the client subscribes on, in dual peer connection mode.
     pub subscriber: Option<Box<TransportSnapshot>>,
+    /// The descriptions of the connection on which the client receives.
+    pub descriptions: Option<Descriptions>,
 }
 
 /// Builds the state from which the media engine restores a peer connection after a takeover.
@@ -86,7 +88,7 @@ fn restore(
 pub fn command(
     session: SessionKey,
     single: bool,
-    command: Command,
+    mut command: Command,
     transports: &mut Transports,
 ) -> Vec<engine::Command> {
     let publisher = session.peer(Target::Publisher);
@@ -96,6 +98,14 @@ pub fn command(
         Target::Subscriber
     });
     let of = |target| session.peer(target);
+    if let Command::CreatePeers {
+        restore: Some(restore),
+        ..
+    } = &mut command
+        && let Some(Descriptions { offer, answer }) = transports.descriptions.take()
+    {
+        restore.descriptions.get_or_insert((offer, answer));
+    }
     let one = match command {
         Command::CreatePeers {
             single: true,
@@ -119,6 +129,7 @@ pub fn command(
             let Transports {
                 publisher: publishing,
                 subscriber: receiving,
+                ..
             } = std::mem::take(transports);
             return [
                 (Target::Publisher, PeerRole::Publisher, publishing),
@@ -149,14 +160,20 @@ pub fn command(
                 .map(|peer| engine::Command::RestartIce { peer })
                 .into();
         }
-        Command::RestoreChannels { channels, sequence } => engine::Command::RestoreChannels {
-            peer: publisher,
-            channels: channels
-                .into_iter()
-                .map(|(_, channel, id)| (channel, id))
-                .collect(),
-            sequence,
-        },
+        Command::CorrectPeers(reported) => {
+            let targets: &[_] = if single {
+                &[None]
+            } else {
+                &[Some(Target::Publisher), Some(Target::Subscriber)]
+            };
+            let correct = |only: &Option<Target>| {
+                Some(engine::Command::CorrectPeer {
+                    peer: only.map_or(publisher, of),
+                    reported: restore(Some(&reported), *only, None)?,
+                })
+            };
+            return targets.iter().filter_map(correct).collect();
+        }
         Command::SetCandidateProtocol(protocol) => {
             let peers = [Target::Publisher, Target::Subscriber].map(of);
             return peers

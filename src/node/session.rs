@@ -137,7 +137,7 @@ impl Sessions {
             seed,
             wall: UnixMillis(wall_clock_ms()),
         };
-        let session = Session::join_as(started, joining, former);
+        let session = Session::join_as(started, joining, former.as_deref());
         if !self.group.state().has_clients_in_room(session.room()) {
             self.backlog().count_call(started);
         }

@@ -75,15 +75,8 @@ pub enum Command {
     RestartIce,
     /// Assigns a protocol to the client, which changes its path at the next ICE restart.
     SetCandidateProtocol(CandidateProtocol),
-    /// Restores the data channels after a takeover in single peer connection mode. Used if the
-    /// client's `SyncState` arrives after [`Command::CreatePeers`].
-    RestoreChannels {
-        /// The client's open data channels, see [`Restore::channels`].
-        channels: Vec<(Target, Channel, u16)>,
-        /// All nodes have received the client's reliable data messages up to this sequence number.
-        /// See [`Restore::sequence`].
-        sequence: u32,
-    },
+    /// Passes on the first `SyncState` after a takeover, if it arrives after [`Command::CreatePeers`].
+    CorrectPeers(Box<Restore>),
     /// Suspends the peer connections while another node may be serving the client. The media engine
     /// then sends nothing and accepts no data messages.
     SetSuspended {

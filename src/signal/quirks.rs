@@ -17,6 +17,34 @@ pub(crate) fn has_rust_core(client: &Client) -> bool {
     sdks.iter().any(|sdk| client.sdk == *sdk as i32)
 }
 
+/// Whether a client passes repeated data messages to its application, although its `SyncState`
+/// could prevent them. The Rust SDK drops them from version 0.9.2 on.
+pub(crate) fn needs_exact_replay(client: &Client) -> bool {
+    let version = client
+        .version
+        .split('.')
+        .map_while(|part| part.parse::<u32>().ok());
+    match Sdk::try_from(client.sdk) {
+        Ok(Sdk::Rust) => version.lt([0, 9, 2]),
+        Ok(Sdk::Python) => version.lt([1, 1, 21]),
+        _ => has_rust_core(client),
+    }
+}
+
+/// Whether a client resumes promptly only if its signal connection ends without a `LeaveRequest`.
+/// The Android SDK waits for that end, and the others would join again.
+pub(crate) fn resumes_on_close(client: &Client) -> bool {
+    client.protocol <= 12
+        || has_rust_core(client)
+        || matches!(Sdk::try_from(client.sdk), Ok(Sdk::Android | Sdk::Flutter))
+}
+
+/// Whether a client overlooks a WebSocket close frame, and notices only the end of a TCP connection without one.
+#[must_use]
+pub fn ignores_close_frame(client: &ClientInfo) -> bool {
+    matches!(client.sdk(), Sdk::Android | Sdk::Swift)
+}
+
 /// Whether a client synchronises the tracks that share a stream id. Firefox does not.
 pub(crate) fn can_sync_streams(client: &Client) -> bool {
     !client.browser.to_ascii_lowercase().contains("firefox")

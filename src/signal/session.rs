@@ -17,7 +17,7 @@ use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{
     Epoch, Identity, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis,
 };
-use flotilla_model::participant::LeaveReason;
+use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use livekit_protocol::{SignalRequest, SignalResponse};
 use thiserror::Error;
@@ -202,8 +202,21 @@ pub struct Claimed {
     /// The previous home may have acknowledged the client's reliable messages up to this sequence
     /// number. The restored data channels continue after it.
     pub acknowledged: u32,
-    /// Whether the streams to the client continue on their SSRCs.
-    pub keeps_ssrcs: bool,
+    /// Each recent sender's last reliable message that the client has acknowledged.
+    pub delivered: Vec<(ParticipantSid, u32)>,
+    /// Whether the node has the keys and descriptions of the connection on which the client receives.
+    pub has_checkpoint: bool,
+    /// Set if the media engine already continues the connections on their SSRCs.
+    pub restored: Option<RestoredTracks>,
+}
+
+/// The tracks of connections that the media engine has restored before their session began.
+#[derive(Clone, Debug, Default)]
+pub struct RestoredTracks {
+    /// The tracks that the client sends.
+    pub published: Vec<TrackSid>,
+    /// The tracks that the client receives.
+    pub subscribed: Vec<TrackSid>,
 }
 
 /// The reason why a Raft proposal failed.
@@ -354,10 +367,10 @@ impl Session {
         Self::join_as(now, joining, None)
     }
 
-    /// Like [`Self::join`]. If `former` is given, the participant reuses that sid from an earlier
-    /// session. See [`may_rejoin`].
+    /// Like [`Self::join`]. If `former` is given, the participant reuses the sid of that earlier
+    /// record. See [`may_rejoin`].
     #[must_use]
-    pub fn join_as(now: Instant, joining: Joining, former: Option<ParticipantSid>) -> Self {
+    pub fn join_as(now: Instant, joining: Joining, former: Option<&Participant>) -> Self {
         let command = if former.is_some() {
             Command::Rejoin
         } else {
@@ -365,7 +378,7 @@ impl Session {
         };
         let Connect { claims, parameters } = joining.connect;
         let mut ids = IdSource::new(joining.seed);
-        let sid = former.unwrap_or_else(|| ids.participant());
+        let sid = former.map_or_else(|| ids.participant(), |former| former.sid.clone());
         let identity = Identity(claims.identity().to_owned());
         let room = RoomName(
             claims
@@ -382,7 +395,8 @@ impl Session {
             claims,
             (now, joining.wall),
         );
-        let pending = Pending::propose(&mut core, parameters, command);
+        let mut pending = Pending::propose(&mut core, parameters, command);
+        pending.subscriptions = former.map(rejoin::kept_subscriptions).unwrap_or_default();
         Self {
             core,
             phase: Phase::Joining(Box::new(pending)),

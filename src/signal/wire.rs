@@ -35,6 +35,12 @@ pub fn pong_for(request: &SignalRequest, now: UnixMillis) -> Option<signal_respo
     }
 }
 
+/// Whether an encoded `SignalResponse` is a `LeaveRequest`, which is its field 8.
+#[must_use]
+pub fn is_leave(encoded: &[u8]) -> bool {
+    encoded.first() == Some(&(8 << 3 | WireType::LengthDelimited as u8))
+}
+
 /// Size above which participant updates are split into several messages, in bytes.
 const UPDATE_BYTES_MAX: usize = 128 << 10;
 

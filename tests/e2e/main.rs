@@ -4,6 +4,7 @@ mod api;
 mod audience;
 mod blobs;
 mod enforcement;
+mod every_client;
 mod failover;
 
 mod leader_loss;

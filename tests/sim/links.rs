@@ -565,7 +565,7 @@ impl World {
             snapshot,
             last_sequence,
             acknowledged: claim::acknowledged(&replies),
-            keeps_ssrcs: false,
+            ..Claimed::default()
         });
         self.observer.coverage.ice_restarts += u64::from(mode == Mode::IceRestart);
         self.sessions_soon(id);

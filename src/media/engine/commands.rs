@@ -61,14 +61,15 @@ impl Engine {
                     peer.transport.set_protocol(protocol);
                 }
             }
-            Command::RestoreChannels {
-                peer: id,
-                channels,
-                sequence,
-            } => {
+            Command::CorrectPeer { peer: id, reported } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
-                    peer.transport.restore_channels(&channels, sequence);
+                    peer.transport
+                        .restore_channels(&reported.channels, reported.sequence);
                     peer.transport.resume_channels(now);
+                    if let Some((offer, _)) = reported.descriptions {
+                        peer.negotiation
+                            .add_missed_sections(now, offer, &mut self.rng);
+                    }
                     self.advance(now, id);
                 }
             }
@@ -224,6 +225,7 @@ impl Engine {
                     mid_to_track: written.mid_to_track,
                 });
                 self.sync(now, id);
+                self.checkpoint(now, id);
             }
             Err(reason) => self.refuse_description(id, number, reason),
         }
@@ -244,12 +246,12 @@ impl Engine {
             });
         if outcome.is_ok() {
             peer.described.answered(text);
-            if peer.negotiation.quirks().needs_stable_ssrcs {
-                self.checkpoint_soon(now, id);
-            }
         }
         match outcome {
-            Ok(()) => self.sync(now, id),
+            Ok(()) => {
+                self.sync(now, id);
+                self.checkpoint(now, id);
+            }
             Err(reason) => self.refuse_description(id, number, reason),
         }
         self.advance(now, id);

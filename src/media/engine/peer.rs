@@ -55,6 +55,7 @@ pub(crate) struct SdpState {
 impl SdpState {
     pub(crate) fn offered(&mut self, offer: &str) {
         self.offered = Some(offer.to_owned());
+        self.is_new = true;
     }
 
     /// Stores the client's SDP answer together with the pending offer.
@@ -69,8 +70,18 @@ impl SdpState {
         self.is_new = true;
     }
 
-    pub(crate) fn agreed(&self) -> Option<&Descriptions> {
-        self.agreed.as_ref()
+    /// Returns the newest offer and the newest answer. A new home's offer must extend even an unanswered one.
+    pub(crate) fn newest(&self) -> Option<Descriptions> {
+        let agreed = self.agreed.as_ref()?;
+        Some(Descriptions {
+            offer: self.offered.as_ref().unwrap_or(&agreed.offer).clone(),
+            answer: agreed.answer.clone(),
+        })
+    }
+
+    /// Puts the descriptions into the next checkpoint again.
+    pub(crate) const fn repeat(&mut self) {
+        self.is_new = true;
     }
 
     pub(crate) const fn is_new(&self) -> bool {
@@ -80,7 +91,7 @@ impl SdpState {
     /// Returns the SDP offer and answer if they changed since the last call.
     pub(crate) fn take_new(&mut self) -> Option<Descriptions> {
         let is_new = std::mem::take(&mut self.is_new);
-        if is_new { self.agreed.clone() } else { None }
+        if is_new { self.newest() } else { None }
     }
 }
 
@@ -116,7 +127,7 @@ pub(crate) struct Peer {
     pub(crate) suspended: bool,
     /// Bitmask of the payload types that carry video to this peer.
     pub(crate) video_types: u128,
-    opens_channels: bool,
+
     pub(crate) described: SdpState,
     pub(crate) checkpoint: Checkpoint,
     /// Set if the client takes a standby candidate.
@@ -145,7 +156,7 @@ impl Peer {
         let role = params.role;
         let transport = transport_config(config, role, params.negotiated_channels, params.quirks);
         let is_restored = params.restore.is_some();
-        let opens_channels = transport.channels != ChannelPlan::Client;
+
         let (mut transport, mut negotiation) = match params.restore {
             None => {
                 let negotiation = Negotiation::new(now, role, config.limits, rng);
@@ -170,7 +181,7 @@ impl Peer {
             is_awaiting_resume: false,
             suspended: false,
             video_types: 0,
-            opens_channels,
+
             described: SdpState::default(),
             checkpoint: Checkpoint::default(),
             standby: None,
@@ -206,7 +217,7 @@ impl Peer {
             rng,
         );
         let negotiation = negotiation.map_err(|refusal| refusal.to_string())?;
-        let opens_channels = transport.channels != ChannelPlan::Client;
+
         let mut transport = Transport::restore(now, &transport, (snapshot, path), SKIP, rng)
             .map_err(|reason| reason.name().to_owned())?;
         if quirks.has_no_signalling {
@@ -223,7 +234,7 @@ impl Peer {
             is_awaiting_resume: true,
             suspended: false,
             video_types: 0,
-            opens_channels,
+
             described,
             checkpoint: Checkpoint::default(),
             standby: None,
@@ -278,11 +289,6 @@ impl Peer {
             setup: remote.setup,
         };
         self.transport.set_remote(now, &remote)
-    }
-
-    /// Returns true if the server opens this peer's data channels.
-    pub(crate) fn opens_channels(&self) -> bool {
-        self.opens_channels
     }
 
     /// Returns true if the connection is established and ICE selected `address`.
@@ -457,11 +463,7 @@ fn restore_transport(
         }
         Transport::new(&transport, rng)
     });
-    // Restore the SCTP association, unless there is none. That happens when the client is the side
-    // that opens data channels and has not opened any.
-    if !restore.channels.is_empty() || transport.channels != ChannelPlan::Client {
-        continued.restore_channels(&restore.channels, restore.sequence);
-    }
+    continued.restore_channels(&restore.channels, restore.sequence);
     continued
 }
 

@@ -200,6 +200,11 @@ impl IceAgent {
         self.is_inherited
     }
 
+    /// Whether the client may still send on a previous home's candidate pair.
+    pub(super) const fn is_unsettled(&self) -> bool {
+        self.is_inherited || self.restarting
+    }
+
     /// Gives the client the whole timeout again, because it is about to restart ICE.
     pub(super) fn restart_timeout(&mut self, now: Instant) {
         self.extend_consent(now, self.timeouts.disconnected);

@@ -47,6 +47,7 @@ use channel::{Outgoing, from_label, label};
 use flow_control::FlowControl;
 use forward_tsn::ForwardTsnLimiter;
 use slow_consumer::{ConsumerState, SlowConsumerDetector};
+use takeover::delivered::Delivered;
 use takeover::hold::SackHold;
 use takeover::restart::AssociationRestart;
 use takeover::restore::RestoredAssociation;
@@ -195,6 +196,7 @@ pub(super) struct Sctp {
     pending: VecDeque<Session>,
     /// Tracks the association state for takeover snapshots.
     tracker: AssociationTracker,
+    pub(super) delivered: Delivered,
     /// The SCTP association state from the previous home, kept until this node starts to restore
     /// it.
     resumable: Option<PreviousAssociation>,
@@ -245,6 +247,7 @@ impl Sctp {
             current: None,
             pending: VecDeque::new(),
             tracker: AssociationTracker::default(),
+            delivered: Delivered::default(),
             resumable: None,
             restored: None,
             restart: None,
@@ -326,6 +329,7 @@ impl Sctp {
         }
         self.slow_consumer.note_received(&packet);
         self.tracker.note_received(&packet);
+        self.delivered.note_received(&packet);
         if let Some(restored) = &self.restored
             && restored.is_for(&packet)
         {
@@ -492,6 +496,8 @@ impl Sctp {
             self.flow_control.clear();
         } else {
             self.current = Some(session);
+            self.tracker
+                .set_channels(self.outgoing.each_ref().map(Outgoing::stream));
         }
         self.collect_pending(now);
         Ok(())
@@ -514,10 +520,7 @@ impl Sctp {
             .into_iter()
             .partition(|other| is_ours(other.handle));
         // After a new DTLS handshake, Chromium starts an association itself and keeps its channels.
-        let restart = self.restart.as_ref();
-        let restarted_channels = restart
-            .map(AssociationRestart::channels)
-            .unwrap_or_default();
+        let restarted_channels = self.restart.as_ref().map(AssociationRestart::channels);
         self.restart
             .take_if(|restart| restart.initiated(session.handle));
         self.pending = kept;
@@ -529,10 +532,16 @@ impl Sctp {
         self.hold.clear();
         self.flow_control.clear();
         self.current = Some(session);
-        if restarted_channels.is_empty() {
-            self.open_channels(now);
-        } else {
-            self.open_negotiated(&restarted_channels);
+        match restarted_channels {
+            None => self.open_channels(now),
+            // The client may have the channels already, and then ignores a second DATA_CHANNEL_OPEN.
+            Some(channels) if channels.is_empty() => {
+                self.open_channels(now);
+                CHANNELS
+                    .into_iter()
+                    .for_each(|channel| self.confirm(channel));
+            }
+            Some(channels) => self.open_negotiated(&channels),
         }
     }
 
@@ -612,14 +621,9 @@ impl Sctp {
     fn open_channels(&mut self, now: Instant) {
         match self.plan {
             ChannelPlan::Client => {}
-            ChannelPlan::Negotiated => {
-                let ids = CHANNELS.into_iter().zip([100, 101, 102]);
-                self.open_negotiated(&ids.collect::<Vec<_>>());
-            }
+            ChannelPlan::Negotiated => self.open_negotiated(&self.planned_channels()),
             ChannelPlan::Server => {
-                // The DTLS client uses even stream ids, the DTLS server odd ones (RFC 8832 §6).
-                let first = u16::from(!self.is_dtls_client);
-                for (channel, id) in CHANNELS.into_iter().zip([first, first + 2, first + 4]) {
+                for (channel, id) in self.planned_channels() {
                     self.open_stream(channel, id);
                     let (channel_type, reliability_parameter) = match channel {
                         Channel::Reliable | Channel::Custom => (ChannelType::Reliable, 0),
@@ -825,11 +829,15 @@ impl Sctp {
                     outgoing.close();
                     break;
                 }
+                if outgoing.is_reliable() {
+                    self.delivered.note_written(message);
+                }
             }
             if !outgoing.is_reliable() {
                 continue;
             }
             let buffered = stream.buffered_amount().unwrap_or_default() as u64;
+            self.delivered.note_buffered(buffered as usize);
             let acked = outgoing.written().saturating_sub(buffered);
             self.slow_consumer
                 .note(now, acked, outgoing.is_waiting(), buffered == 0);
@@ -849,6 +857,7 @@ impl Sctp {
     }
 
     fn close_channels(&mut self) {
+        self.delivered.abandon();
         self.outgoing.iter_mut().for_each(Outgoing::close);
     }
 }

@@ -29,13 +29,12 @@ pub struct ConnectionSnapshot {
     /// standby candidate.
     #[cbor(n(1), decode_with = "path::decode_valid")]
     pub path: Option<PathSnapshot>,
-    /// The last SDP offer and answer. Checkpoints include them only together with `path`,
-    /// and only after a change.
+    /// The last SDP offer and answer. Checkpoints include them only after a change.
     #[n(2)]
     pub descriptions: Option<Descriptions>,
 }
 
-/// The last completed SDP exchange of a connection.
+/// The newest offer and answer of a connection. A subscriber connection's offer may be unanswered.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Descriptions {
     /// The SDP offer.

@@ -119,6 +119,7 @@ pub struct Progress {
     records: u64,
     ssrcs: usize,
     sent: u64,
+    delivered: u64,
 }
 
 impl Progress {
@@ -155,7 +156,7 @@ pub struct Transport {
     /// Whether the transport was taken over from another node and has no valid ICE candidate pair
     /// yet.
     awaits_path: bool,
-    /// True from the transport's restoration until the client resumes. Incoming SCTP packets are
+    /// True from the transport's restoration until [`Self::restore_channels`]. Incoming SCTP packets are
     /// dropped during that time, and the client retransmits them.
     awaits_channels: bool,
     /// The SCTP association state received from the previous home.
@@ -233,6 +234,7 @@ impl Transport {
         this.local_fingerprint = snapshot.local_fingerprint();
         this.awaits_path = true;
         this.association.clone_from(&state.sctp);
+        this.sctp.delivered.senders = snapshot.delivered().to_vec();
         this.sctp.set_dtls_role(this.dtls.is_active());
         this.start_srtp();
         if let Some(sender) = &mut this.sender {
@@ -327,6 +329,7 @@ impl Transport {
         Some(TransportSnapshot::new(Fields {
             dtls: self.dtls.export()?,
             bandwidth: None,
+            delivered: Some(self.sctp.delivered.senders.clone()).filter(|all| !all.is_empty()),
             local_fingerprint: self.local_fingerprint.0,
             sent: sender
                 .into_iter()
@@ -355,6 +358,7 @@ impl Transport {
         Progress {
             received: self.receiver.as_ref().map_or(0, |r| r.progress()),
             records: self.dtls.sequence(),
+            delivered: self.sctp.delivered.changes,
             ssrcs: self.sender.as_ref().map_or(0, |s| s.ssrc_count()),
             sent: self
                 .sender
@@ -550,8 +554,7 @@ impl Transport {
                     self.events.push_back(TransportEvent::Connected);
                     self.advance_on_path(now);
                 }
-                // After a takeover, drop SCTP packets until the resuming client reports its data
-                // channels. The client retransmits these packets.
+
                 DtlsEvent::Data(_) if self.awaits_channels => {}
                 DtlsEvent::Data(packet) => outcome = outcome.and(self.sctp.handle(now, packet)),
                 DtlsEvent::Closed => self.events.push_back(TransportEvent::Closed),
@@ -610,6 +613,9 @@ impl Transport {
             ));
         }
         self.dtls.handle_timeout(now);
+        if self.ice.is_unsettled() {
+            self.sctp.extend_restore(now);
+        }
         self.sctp.handle_timeout(now);
         // Ignore the error. Callers use it only to count discarded packets, and no packet was
         // received here.

@@ -17,7 +17,7 @@ use flotilla_model::command::Rejection;
 use flotilla_model::id::{Identity, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_signal::connect::{Connect, Endpoint, HttpError, connect};
-use flotilla_signal::quirks::apply_user_agent;
+use flotilla_signal::quirks::{apply_user_agent, ignores_close_frame};
 use flotilla_signal::session::{Resuming, resume_refusal, resume_removal};
 
 use super::forward::Forwarded;
@@ -198,6 +198,7 @@ async fn open(
         .write_buffer_size(BUFFER_LEN)
         .max_message_size(limit.saturating_mul(MESSAGE_SLACK))
         .max_frame_size(limit.saturating_mul(MESSAGE_SLACK));
+    let mut config = socket_config(&shared);
     let admission = async {
         let mut connect = check(
             &shared,
@@ -205,6 +206,7 @@ async fn open(
         )?;
         connect.parameters.forwarder =
             forwarded.map(|Extension(forwarded)| forwarded.node(headers));
+        config.omits_close_frame = ignores_close_frame(&connect.parameters.client);
         admit(&shared, connect).await
     };
     match admission.await {
@@ -214,17 +216,12 @@ async fn open(
             upgrade
                 .on_failed_upgrade(move |_| lost.deliver(Message::SignalClosed { connection: 0 }))
                 .on_upgrade(async move |socket| {
-                    let connection =
-                        sockets
-                            .connections
-                            .open(socket, inbox.clone(), socket_config(&sockets));
+                    let connection = sockets.connections.open(socket, inbox.clone(), config);
                     inbox.deliver(Message::Connected(connection));
                 })
         }
         Ok(Admission::Resumed(inbox, resuming)) => upgrade.on_upgrade(async move |socket| {
-            let connection = shared
-                .connections
-                .open(socket, inbox.clone(), socket_config(&shared));
+            let connection = shared.connections.open(socket, inbox.clone(), config);
             inbox.deliver(Message::Resume(resuming, connection));
         }),
         // The session is unknown: tell the client to join again, and close.
@@ -258,6 +255,7 @@ fn socket_config(shared: &Shared) -> SocketConfig {
             0 => usize::MAX,
             bytes => bytes,
         },
+        omits_close_frame: false,
         unread_memory: shared.unread_memory.clone(),
         metrics: shared.metrics.clone(),
     }

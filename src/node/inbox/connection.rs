@@ -192,6 +192,8 @@ pub struct SocketConfig {
     pub unread_bytes_max: usize,
     /// Memory budget for the queued responses of all clients.
     pub unread_memory: Budget,
+    /// Whether the connection ends without a close frame, unless the client has got a `LeaveRequest`.
+    pub omits_close_frame: bool,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
@@ -296,6 +298,7 @@ impl ConnectionTask {
                 response = responses.recv() => match response {
                     Some(Outgoing::Response(response, reservation)) => {
                         drop(reservation);
+                        self.config.omits_close_frame &= !wire::is_leave(&response);
                         let begun = Instant::now();
                         self.ping_bypass_from.get_or_insert(begun + PING_BYPASS_DELAY);
                         if !self.write(self.codec.frame(response), responses.is_empty()).await {
@@ -344,6 +347,11 @@ impl ConnectionTask {
 
     /// Closes with code 1000, then keeps reading briefly because a `Leave` may be in flight.
     async fn close(&mut self) {
+        if self.config.omits_close_frame {
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.socket.flush()).await;
+            self.drain_requests(FLUSH_TIMEOUT).await;
+            return;
+        }
         let closing = self.socket.send(close_frame(NORMAL, ""));
         let sent = tokio::time::timeout(FLUSH_TIMEOUT, closing).await;
         let is_sent = matches!(sent, Ok(Ok(())));

@@ -16,8 +16,8 @@ use super::proto::{ClaimReply, ClaimRequest};
 const INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of claims in one call.
 const BATCH_MAX: usize = 64;
-/// Maximum size of a reply, in bytes. Each claim returns up to five snapshots of 64 KiB.
-const REPLY_BYTES_MAX: usize = BATCH_MAX * 6 * (64 << 10);
+/// Maximum size of a reply, in bytes. Each claim returns up to five snapshots and three pairs of descriptions.
+const REPLY_BYTES_MAX: usize = BATCH_MAX * (2 << 20);
 
 type Waiting = Vec<(ClaimRequest, oneshot::Sender<ClaimReply>)>;
 

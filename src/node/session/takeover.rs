@@ -9,7 +9,7 @@ use flotilla_media::command::Command;
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
-use flotilla_model::id::{Epoch, Identity, ParticipantSid, RoomName, UnixMillis};
+use flotilla_model::id::{Epoch, Identity, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
 
 use flotilla_signal::connect::{Connect, JoinParameters};
@@ -98,12 +98,12 @@ impl Sessions {
     }
 
     /// Handles a full reconnect of a participant whose home has failed. Registers the new session
-    /// under the participant's existing sid, and returns that sid.
+    /// under the participant's existing sid, and returns its record.
     pub(super) fn register_rejoin(
         &self,
         connect: &Connect,
         inbox: &Inbox,
-    ) -> Option<ParticipantSid> {
+    ) -> Option<Arc<Participant>> {
         let state = self.group.state();
         let (room, former) = participant_of(&state, connect)?;
         let is_taken = self.has_lost_its_home(former)
@@ -113,8 +113,7 @@ impl Sessions {
                 .register_adopting(room, &former.sid, &former.identity, inbox);
         is_taken.then(|| {
             info!(%room, identity = former.identity.as_str(), participant = %former.sid, "a client that joins again keeps its sid");
-            former.sid.clone()
-        })
+            former.clone() })
     }
 
     /// Like [`Self::find_elsewhere`], but reads only this node's copy of the state.

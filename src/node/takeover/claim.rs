@@ -120,12 +120,25 @@ impl Takeover {
         let transports = Transports {
             publisher: newest.and_then(|newest| open(&newest.publisher)),
             subscriber: newest.and_then(|newest| open(&newest.subscriber)),
+            descriptions: newest.and_then(|newest| self.cipher.open(sid, &newest.descriptions)),
+        };
+        let is_single = participant.is_some_and(|one| one.client.single_peer_connection);
+        let receiving = if is_single {
+            &transports.publisher
+        } else {
+            &transports.subscriber
         };
         let claimed = Claimed {
             snapshot: newest_session(&replies).and_then(|sealed| self.cipher.open(sid, sealed)),
             last_sequence: last_sequence(&replies),
             acknowledged: acknowledged(&replies),
-            keeps_ssrcs: claim.is_restored || is_proxied,
+            delivered: receiving
+                .iter()
+                .flat_map(|one| one.delivered())
+                .cloned()
+                .collect(),
+            has_checkpoint: receiving.is_some() && transports.descriptions.is_some(),
+            restored: (claim.is_restored || is_proxied).then(Default::default),
         };
         let mode = if claim.is_restored {
             Mode::Standby

@@ -25,6 +25,8 @@ mod tests;
 const PARTICIPANTS_MAX: usize = 64 * 1024;
 /// Maximum size of one snapshot in a checkpoint, in bytes. Larger snapshots are dropped.
 const PART_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of a connection's offer and answer, in bytes. That is enough for about 100 video tracks.
+const DESCRIPTIONS_BYTES_MAX: usize = 512 * 1024;
 /// How long the store keeps takeover claims, `ProxyOffer`s and unneeded checkpoints. Must be longer
 /// than a takeover, and longer than this node's Raft replication lag.
 const RETENTION: Duration = Duration::from_secs(10);
@@ -150,6 +152,11 @@ impl Store {
         let parts = self.checkpoint(sid).unwrap_or_default().parts;
         proto::ClaimReply {
             epoch: parts.epoch,
+            descriptions: if parts.subscriber.is_empty() {
+                parts.publisher_descriptions
+            } else {
+                parts.subscriber_descriptions
+            },
             number: parts.number,
             publisher: parts.publisher,
             subscriber: parts.subscriber,
@@ -365,15 +372,22 @@ impl StoredCheckpoint {
         parts.sid = new.sid;
         parts.epoch = new.epoch;
         parts.number = new.number;
-        // Outdated descriptions must not be restored.
-        if new
-            .publisher_descriptions
-            .len()
-            .max(new.subscriber_descriptions.len())
-            > PART_BYTES_MAX
-        {
-            parts.publisher_descriptions.clear();
-            parts.subscriber_descriptions.clear();
+        for (stored, part) in [
+            (
+                &mut parts.publisher_descriptions,
+                new.publisher_descriptions,
+            ),
+            (
+                &mut parts.subscriber_descriptions,
+                new.subscriber_descriptions,
+            ),
+        ] {
+            match part.len() {
+                0 => {}
+                1..=DESCRIPTIONS_BYTES_MAX => *stored = part,
+                // Outdated descriptions must not be restored.
+                _ => stored.clear(),
+            }
         }
         let is_accepted = |part: &[u8]| (1..=PART_BYTES_MAX).contains(&part.len());
         for (at, part) in self
@@ -389,14 +403,6 @@ impl StoredCheckpoint {
             (&mut parts.publisher, new.publisher),
             (&mut parts.subscriber, new.subscriber),
             (&mut parts.session, new.session),
-            (
-                &mut parts.publisher_descriptions,
-                new.publisher_descriptions,
-            ),
-            (
-                &mut parts.subscriber_descriptions,
-                new.subscriber_descriptions,
-            ),
         ] {
             if is_accepted(&part) {
                 *stored = part;

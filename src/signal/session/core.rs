@@ -17,7 +17,7 @@ use super::{Close, CommitError, Discards, Output, SessionKind};
 use crate::config::{EnabledCodec, SessionConfig};
 use crate::id_source::IdSource;
 use crate::media::{self, Quirks};
-use crate::quirks::{has_rust_core, quirks};
+use crate::quirks::{quirks, resumes_on_close};
 use crate::roster::Infos;
 use crate::token::Claims;
 
@@ -147,10 +147,7 @@ impl Core {
             .as_ref()
             .is_some_and(|video| video.recorder);
         self.quirks = quirks(client, device, is_recorder);
-        // Some clients react to a `LeaveRequest` with a full reconnect: those with protocol 12 or
-        // older, and those built on LiveKit's Rust SDK. Close their signal connection to make them
-        // resume.
-        self.resumes_on_close = client.protocol <= 12 || has_rust_core(client);
+        self.resumes_on_close = resumes_on_close(client);
     }
 
     /// Codecs that the client may publish with, in LiveKit's order: VP8, other video, audio.

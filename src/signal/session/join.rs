@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::command::{Command, CreateRoom, Join, Outcome, Rejection, Reply};
 use flotilla_model::data_track::DataTrackChange;
 use flotilla_model::event::RoomEvent;
-use flotilla_model::id::{NodeId, ParticipantSid};
+use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
@@ -31,6 +31,8 @@ use crate::{convert, wire};
 #[derive(Debug)]
 pub(super) struct Pending {
     parameters: JoinParameters,
+    /// The subscriptions to keep from the previous session with this sid.
+    pub(super) subscriptions: BTreeMap<TrackSid, bool>,
     /// The newest room state received with an event.
     newest: Option<Arc<Room>>,
     /// The leave reason, if an event has already removed this participant.
@@ -89,6 +91,7 @@ impl Pending {
         Self {
             parameters,
             newest: None,
+            subscriptions: BTreeMap::new(),
             removed: None,
             data: VecDeque::new(),
             data_bytes: 0,
@@ -186,6 +189,7 @@ impl Pending {
         core.reply_encoded(wire::join_response(&live.join_response(core), &others));
         live.refresh_token(core, now);
         live.start_media(core, parameters);
+        live.propose_subscriptions(core, std::mem::take(&mut self.subscriptions));
         for message in std::mem::take(&mut self.data) {
             live.handle_room_data(core, &message);
         }

@@ -25,6 +25,7 @@ use super::resource::Resource;
 use super::stream_state::StreamStates;
 use super::subscribe::Subscribed;
 use super::takeover::reorder::ReorderBuffer;
+use super::takeover::sync::Unsynced;
 use super::update::LastSent;
 use super::viewer::Introduced;
 use super::{CommitError, Input, blobs, leave, negotiate, publish, subscribe};
@@ -83,14 +84,14 @@ pub(super) struct Live {
     pub(super) disconnect_on_resume: Option<super::resume::Disconnect>,
     /// Time at which the client stops being a simulated active speaker (`SimulateScenario`).
     pub(super) speech_until: Option<Instant>,
-    /// Data messages buffered after a takeover until the peer connections exist. A full queue drops
+    /// Data messages buffered while [`Self::holds_data`] is true. A full queue drops
     /// its oldest message.
     pub(super) buffered: VecDeque<Arc<DataOut>>,
     pub(super) buffered_bytes: usize,
     /// Buffer for out-of-order data messages, present for a short time after a takeover.
     pub(super) reorder_buffer: Option<ReorderBuffer>,
-    /// True after a takeover, until the client reports which data channels it has open.
-    pub(super) lacks_channels: bool,
+    /// Set after a takeover, until the client has sent its `SyncState`.
+    pub(super) unsynced: Option<Unsynced>,
     /// Whether to send the ICE candidates of the next SDP answer as separate trickle messages.
     pub(super) trickles: bool,
     /// Set for a WHIP or WHEP client.
@@ -128,7 +129,7 @@ impl Live {
             buffered: VecDeque::new(),
             buffered_bytes: 0,
             reorder_buffer: None,
-            lacks_channels: false,
+            unsynced: None,
             seen: room.version,
             epoch: me.epoch,
             me,
@@ -155,12 +156,12 @@ impl Live {
                 .unwrap_or_else(|| self.handle_media(core, now, event)),
             Input::EarlyData(message) => {
                 let last = self.channels.last_received(&message.from);
-                if !core.peers_pending && message.sequence == last.saturating_add(1) {
+                if !self.holds_data(core) && message.sequence == last.saturating_add(1) {
                     self.handle_room_data(core, &message);
                 }
                 Flow::Stay
             }
-            Input::Data(message) if core.peers_pending => {
+            Input::Data(message) if self.holds_data(core) => {
                 self.hold(core, message);
                 Flow::Stay
             }
@@ -583,6 +584,7 @@ impl Live {
             Some(self.refresh_at),
             self.resume_by,
             self.activate_by,
+            self.unsynced.and_then(Unsynced::deadline),
             self.drain_at,
             self.speech_until,
             self.sent.deadline(),
@@ -610,6 +612,9 @@ impl Live {
         if is_overdue && self.me.state != ParticipantState::Active {
             let _ = leave::handle_removed(core, LeaveReason::JoinFailure);
             return Flow::Leave(LeaveReason::JoinFailure);
+        }
+        if let flow @ Flow::Leave(_) = self.handle_sync_timeout(core) {
+            return flow;
         }
         if self.refresh_at <= now {
             self.refresh_token(core, now);

@@ -53,7 +53,7 @@ impl Live {
         if let Some(offer) = self.offers.take(core.now) {
             // If no `SyncState` has arrived since the takeover, create the peer connections without
             // it. LiveKit's Go SDK may send `SyncState` only after the connections are established.
-            self.lacks_channels |= core.peers_pending && core.single;
+
             self.create_peers(core, None);
             core.media(media::Command::Offer {
                 target: Target::Publisher,

@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use flotilla_model::id::{NodeId, ParticipantSid, TrackSid};
+use flotilla_model::id::{NodeId, TrackSid};
 use flotilla_model::participant::{LeaveReason, ParticipantState};
 use livekit_protocol as proto;
 use proto::SignalResponse;
@@ -27,9 +27,6 @@ pub(super) enum Disconnect {
     AfterMessages,
     AtOnce,
 }
-
-/// Maximum number of per-sender data sequence numbers read from a client's `SyncState`.
-const RECEIVE_STATES_MAX: usize = 4096;
 
 /// Returns the response to a resume of an unknown session. It asks for a full reconnect.
 #[must_use]
@@ -151,10 +148,8 @@ impl Live {
         self.resend_published(core);
         self.resend_stream_states(core);
         self.qualities.repeat(core);
-        // Directly after a takeover, the session has no peer connections yet.
-        if !core.peers_pending {
-            core.media(media::Command::RestartIce);
-        }
+        self.expect_sync_state(now);
+        core.media(media::Command::RestartIce);
         if disconnect == Some(Disconnect::AfterMessages) {
             core.close_signal();
             self.wait_for_resume(now + core.config.resume_timeout);
@@ -183,21 +178,7 @@ impl Live {
         }
         self.sync_data_tracks(core, state);
         self.disable_tracks(core, &state.track_sids_disabled);
-        for received in state
-            .datachannel_receive_states
-            .iter()
-            .take(RECEIVE_STATES_MAX)
-        {
-            let sender = ParticipantSid(received.publisher_sid.clone());
-            self.note_received(sender, received.last_seq);
-        }
-        if core.peers_pending {
-            self.create_peers(core, Some(state));
-            self.offers.release();
-            self.send_offer_if_due(core);
-        } else if std::mem::take(&mut self.lacks_channels) {
-            self.restore_channels(core, state);
-        }
+        self.sync_connections(core, state);
         Flow::Stay
     }
 

@@ -6,3 +6,4 @@
 pub(super) mod adopt;
 pub(super) mod rejoin;
 pub(super) mod reorder;
+pub(super) mod sync;

@@ -8,9 +8,7 @@ use flotilla_model::State;
 use flotilla_model::command::{Command, LoggedCommand};
 use flotilla_model::event::Event;
 use flotilla_model::fixture;
-use flotilla_model::id::{
-    Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName, TrackSid, UnixMillis,
-};
+use flotilla_model::id::{Epoch, Identity, NodeId, RequestId, RoomName, TrackSid, UnixMillis};
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 use flotilla_model::track::{Layer, Quality, TrackCodec};
@@ -154,17 +152,20 @@ impl World {
 
     /// Joins a new client that reuses the sid of session `former`.
     pub(crate) fn rejoin(&mut self, former: usize) -> usize {
-        let former = &self.clients[former].session;
+        let former = self.room().participants[self.clients[former].session.identity()].clone();
         let connect = Connect {
-            claims: claims(former.identity().as_str()),
-            parameters: parameters(true),
+            claims: claims(former.identity.as_str()),
+            parameters: JoinParameters {
+                auto_subscribe: former.subscriptions.auto,
+                ..parameters(true)
+            },
         };
-        let client_id = self.begin_join_as(connect, Some(former.sid().clone()));
+        let client_id = self.begin_join_as(connect, Some(&former));
         self.run();
         client_id
     }
 
-    fn begin_join_as(&mut self, connect: Connect, former: Option<ParticipantSid>) -> usize {
+    fn begin_join_as(&mut self, connect: Connect, former: Option<&Participant>) -> usize {
         let client_id = self.clients.len();
         self.joined = self.joined.wrapping_add(1);
         let session = Session::join_as(
@@ -233,7 +234,7 @@ impl World {
                 snapshot: None,
                 last_sequence: 7,
                 acknowledged: 9,
-                keeps_ssrcs: false,
+                ..Claimed::default()
             })),
         );
         client_id

@@ -90,6 +90,7 @@ impl Session {
         let mut live = Live::new(&core, now, room, adopting.participant);
         core.departures = Some(departures);
         live.introduced.is_incomplete = true;
+        live.unsynced = Some(Default::default());
         live.update_claims(&mut core);
         let flow = live.resume(&mut core, now, adopting.resuming);
         let mut session = Self {

@@ -399,7 +399,7 @@ impl World {
                     snapshot: None,
                     last_sequence: draw.u32(),
                     acknowledged: u32::from(draw.byte()),
-                    keeps_ssrcs: false,
+                    ..Claimed::default()
                 };
                 self.input(index, Input::Claimed(Box::new(claimed)));
             }

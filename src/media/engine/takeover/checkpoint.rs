@@ -41,14 +41,13 @@ impl Engine {
         if let Some(receiver) = peer.transport.receiver() {
             receiver.take_roc_changed();
         }
+        let descriptions = peer.described.take_new();
         let (path, credit) = if is_routine {
             Default::default()
         } else {
             self.checkpoint_path(now, id).unwrap_or_default()
         };
-        let descriptions = path
-            .as_ref()
-            .and_then(|_| self.peers.get_mut(&id)?.described.take_new());
+
         let snapshot = Box::new(ConnectionSnapshot {
             transport,
             path,
@@ -108,6 +107,7 @@ impl Engine {
         let is_outdated = |newer| stored.is_none_or(|stored| stored.is_outdated_by(&newer));
         let is_needed = std::mem::take(&mut peer.checkpoint.is_urgent)
             || is_standby_behind
+            || peer.described.is_new()
             || self.router.bandwidth(now, id).is_some_and(is_outdated);
         if is_needed || !is_known {
             let is_close = (peer.checkpoint.sent).is_some_and(|sent| progress.is_close_to(sent));

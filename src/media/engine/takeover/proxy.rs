@@ -181,8 +181,8 @@ impl Engine {
         if path.local().is_none() {
             return Err("path already proxied");
         }
-        let descriptions = peer.described.agreed().ok_or("no completed SDP exchange")?;
-        let descriptions = descriptions.clone();
+        let descriptions = peer.described.newest().ok_or("no completed SDP exchange")?;
+
         for path in peer.addresses() {
             self.proxies.serve(now, *path, to);
         }

@@ -114,15 +114,12 @@ impl Engine {
         self.advance(now, id);
     }
 
-    /// Reuses a restored connection when its client resumes.
-    ///
-    /// Returns `params` if the caller must create a new connection instead. That happens if no
-    /// connection was restored, or if the media sections have changed.
+    /// Passes a restored connection to its session. Returns `params` if no connection was restored.
     pub(crate) fn resume_restored(
         &mut self,
         now: Instant,
         id: PeerId,
-        mut params: PeerParams,
+        params: PeerParams,
     ) -> Option<PeerParams> {
         let Some(peer) = self
             .peers
@@ -131,34 +128,22 @@ impl Engine {
         else {
             return Some(params);
         };
-        let Some(restore) = &mut params.restore else {
+        let Some(restore) = &params.restore else {
             return Some(params);
         };
-        let descriptions = restore.descriptions.as_ref();
-        if !peer.negotiation.resume_restored(now, descriptions) {
-            tracing::info!(
-                peer = id.0,
-                "replacing restored connection: media sections differ"
-            );
-            let bandwidth = self.router.bandwidth(now, id);
-            restore.transport = peer
-                .transport
-                .export()
-                .map(|own| own.with_bandwidth(bandwidth));
-            self.close_peer(now, id);
-            return Some(params);
-        }
+        peer.negotiation.expect_subscriptions(now);
+        peer.described.repeat();
         peer.is_awaiting_resume = false;
         peer.negotiation.set_quirks(params.quirks);
-        if !restore.channels.is_empty() || peer.opens_channels() {
-            peer.transport
-                .restore_channels(&restore.channels, restore.sequence);
-            peer.transport.resume_channels(now);
-        }
+        peer.transport
+            .restore_channels(&restore.channels, restore.sequence);
+        peer.transport.resume_channels(now);
         peer.transport.restart_ice_timeout(now);
         if peer.transport.is_connected() {
             self.push_event(Event::Connected { peer: id });
         }
+        // The first checkpoint of an epoch replaces the keys of both connections, connected or not.
+        self.checkpoint(now, id);
         self.advance(now, id);
         None
     }

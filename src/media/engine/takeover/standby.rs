@@ -135,7 +135,6 @@ impl Engine {
         };
         let streams = peer.sent_streams(now, id, &self.router);
         peer.standby_path() != state.path
-            || state.path.is_some() && peer.described.is_new()
             || streams.len() != state.streams.len()
             || streams
                 .iter()

@@ -200,7 +200,12 @@ impl Call {
             } else {
                 descriptions.map(|(offer, answer)| (offer.into(), answer.into()))
             },
-            channels: self.channels(client),
+            // Mobile SDKs omit the channels of their subscriber connection.
+            channels: if client == self.bob && self.protocol == Protocol::V0 {
+                Vec::new()
+            } else {
+                self.channels(client)
+            },
             sequence: 0,
         }
     }
@@ -431,7 +436,7 @@ fn a_call_continues(protocol: Protocol, with_keys: bool) {
 }
 
 #[test]
-fn message_sent_before_data_channels_are_restored_still_arrives() {
+fn channels_continue_without_the_clients_report_and_despite_a_wrong_one() {
     let mut call = Call::new(Protocol::V1);
     call.assert_data_exchange(call.alice, 0, 0);
     call.world.dead.push(0);
@@ -444,16 +449,16 @@ fn message_sent_before_data_channels_are_restored_still_arrives() {
         .take_over(call.alice, 1, PeerRole::Single, restore);
     call.publish(1, &["TR_AM", "TR_VC"]);
     call.world.offer(call.alice, call.protocol.offer());
-    // Send a message before the new home gets `RestoreChannels`. The message must be delivered
-    // afterwards.
+
     let at = call.world.now;
     call.world.clients[call.alice].data(at, |sctp| sctp.send(at, RELIABLE, b"\x07early"));
     call.world.run(CONNECT_TIME);
-    assert!(call.arrived(call.alice, 1, 7).is_empty());
-    let command = Command::RestoreChannels {
+    let command = Command::CorrectPeer {
         peer: peer(call.alice),
-        channels: call.channels(call.alice),
-        sequence: 0,
+        reported: Box::new(Restore {
+            channels: vec![(Channel::Reliable, LOSSY), (Channel::Lossy, 77)],
+            ..call.restore(call.alice, false)
+        }),
     };
     call.world.command(1, command);
     call.world.run(Duration::from_secs(3));
@@ -626,6 +631,30 @@ fn sdp_media_section_becomes_inactive_if_its_track_is_not_resubscribed_after_tak
         assert_eq!(description.sections.len(), sections);
         assert_eq!(mids.len(), 2);
     }
+}
+
+#[test]
+fn clients_report_adds_the_media_sections_that_a_stale_checkpoint_lacks() {
+    let mut call = Call::new(Protocol::V0);
+    let reported = Box::new(call.restore(call.bob, true));
+    let (offer, answer) = call.world.clients[call.bob].agreed.clone().expect("agreed");
+    let shorter = |sdp: &str| sdp[..sdp.rfind("m=").expect("a section")].to_owned().into();
+    let stale = Restore {
+        descriptions: Some((shorter(&offer), shorter(&answer))),
+        ..*reported.clone()
+    };
+    let before = shape(&call.description);
+    call.world
+        .take_over(call.bob, 1, PeerRole::Subscriber, stale);
+    let peer = peer(call.bob);
+    call.world.command(1, Command::RestartIce { peer });
+    call.world
+        .command(1, Command::CorrectPeer { peer, reported });
+    let (description, mids) = call.world.answer(call.bob);
+    assert_eq!(
+        (description.sections.len(), mids),
+        (before.len(), call.mids)
+    );
 }
 
 #[test]

@@ -116,22 +116,39 @@ impl Negotiation {
         Ok(this)
     }
 
-    /// Handles a client's resume when its connection is already restored. Returns false if the
-    /// offer in `descriptions` is invalid or its mids differ from the restored ones.
-    #[must_use]
-    pub fn resume_restored(
-        &mut self,
-        now: Instant,
-        descriptions: Option<&(Parsed, Parsed)>,
-    ) -> bool {
-        let has_same = descriptions.is_none_or(|(offer, _)| {
-            offer.description().is_ok_and(|offer| {
-                let theirs = offer.sections.iter().map(|section| &section.mid);
-                theirs.eq(self.sections.iter().map(|section| &section.mid))
-            })
-        });
+    /// Keeps the restored media sections reserved for a short time, in which the session subscribes again.
+    pub fn expect_subscriptions(&mut self, now: Instant) {
         self.resubscribe_deadline = Some(now + RESUBSCRIBE_TIMEOUT);
-        has_same
+    }
+
+    /// Appends the media sections of a previous home's `offer` that its checkpoint lacked, and offers again.
+    /// The client cannot answer an offer without them, so this does nothing once it has answered.
+    pub fn add_missed_sections(&mut self, now: Instant, offer: Parsed, rng: &mut impl Rng) {
+        let Ok(offer) = offer.into_description() else {
+            return;
+        };
+        let known = self.sections.len();
+        let is_extension = offer.sections.len() > known
+            && self
+                .sections
+                .iter()
+                .zip(&offer.sections)
+                .all(|(ours, theirs)| ours.mid == theirs.mid);
+        let is_unanswered = self.outstanding.is_some() || self.negotiate_at.is_some();
+        if self.role != PeerRole::Subscriber
+            || !is_extension
+            || !is_unanswered
+            || self.check_sections(&offer).is_err()
+        {
+            return;
+        }
+        for (index, ours) in offer.sections.into_iter().enumerate().skip(known) {
+            let msid = ours.msid.clone().filter(|_| ours.direction.sends());
+            self.sections.push(offered_section(ours));
+            self.restore_assignment(index, msid, rng);
+        }
+        self.expect_subscriptions(now);
+        self.restart(now);
     }
 
     /// Returns the subscribed tracks that have an SDP media section, with their msid stream ids.

@@ -6,6 +6,7 @@
 //! The new home restores the association from the recorded state. If that fails, it restarts the
 //! association (RFC 9260 §5.2.4.1).
 
+pub(super) mod delivered;
 pub(super) mod hold;
 mod inbound;
 mod outbound;

@@ -180,8 +180,8 @@ fn takeover_snapshot_decodes_with_unknown_fields_added_or_optional_fields_omitte
         record
     };
     let mut transport = encoded_transport(Some(NULL));
-    transport[0] += 1;
-    transport.extend(NULL);
+    transport[0] += 2;
+    transport.extend(NULL.repeat(2));
     let transport = with_new_field(transport);
     let path = with_new_field(encode(&snapshot().path));
     let descriptions = with_new_field(encode(&snapshot().descriptions));

@@ -1,5 +1,6 @@
 //! The DTLS, SRTP and SCTP state of a connection snapshot. Decoding checks the range of each value.
 
+use flotilla_model::id::ParticipantSid;
 use minicbor::{Decode, Decoder, Encode, decode};
 
 use crate::peer::dtls::{DtlsSnapshot, Fingerprint};
@@ -45,6 +46,9 @@ pub(crate) struct Fields {
     /// The bandwidth estimate, if the client has received video.
     #[n(7)]
     pub(crate) bandwidth: Option<BandwidthSnapshot>,
+    /// See [`TransportSnapshot::delivered`].
+    #[n(8)]
+    pub(crate) delivered: Option<Vec<(ParticipantSid, u32)>>,
 }
 
 /// The state of a subscriber's bandwidth estimator.
@@ -138,6 +142,12 @@ impl TransportSnapshot {
     #[must_use]
     pub fn received(&self) -> &[(u32, u64)] {
         &self.0.received
+    }
+
+    /// Returns each recent sender's highest `DataPacket.sequence` that the client has acknowledged.
+    #[must_use]
+    pub fn delivered(&self) -> &[(ParticipantSid, u32)] {
+        self.0.delivered.as_deref().unwrap_or_default()
     }
 
     pub(crate) const fn with_bandwidth(mut self, bandwidth: Option<BandwidthSnapshot>) -> Self {

@@ -51,6 +51,7 @@ fn config(unread_bytes_max: usize, unread_memory: Budget) -> SocketConfig {
         message_bytes_max: 1 << 20,
         silence_max: Duration::from_secs(60),
         unread_bytes_max,
+        omits_close_frame: false,
         unread_memory,
         metrics: Metrics::new(NodeId(1)).expect("metrics"),
     }

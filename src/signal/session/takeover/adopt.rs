@@ -4,8 +4,7 @@
 //! was stale, it retries with the current epoch. The session then claims its state from the other
 //! nodes and sends the client the full room state.
 //!
-//! The client keeps its peer connections. The media engine restores them after the client has sent
-//! `SyncState` or an offer. Other participants do not see the takeover.
+//! The client keeps its peer connections. See [`super::sync`]. Other participants do not see the takeover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,14 +24,15 @@ use crate::config::SessionConfig;
 use crate::connect::Reconnect;
 use crate::data::DataOut;
 use crate::id_source::IdSource;
-use crate::media::{self, Channel, Restore, Target};
+use crate::media;
 use crate::session::core::{Core, Flow};
 use crate::session::live::Live;
 use crate::session::proposals::Purpose;
 use crate::session::publish::Published;
 use crate::session::subscribe::TrackSettings;
 use crate::session::{
-    Claimed, CommitError, Input, Output, Phase, Resuming, Session, SessionKind, join, leave,
+    Claimed, CommitError, Input, Output, Phase, RestoredTracks, Resuming, Session, SessionKind,
+    leave,
 };
 use crate::token::Claims;
 
@@ -127,11 +127,6 @@ pub(in crate::session) struct Adoption {
     /// Deadline for the takeover.
     until: Instant,
 }
-
-/// Lowest id of a negotiated data channel. Channels opened in-band have ids below 10.
-const NEGOTIATED_CHANNEL_ID_MIN: u16 = 100;
-/// Maximum number of data channels read from one `sync_state`.
-const CHANNELS_MAX: usize = 16;
 
 impl Session {
     /// Creates a session that takes over a participant from another node. [`Self::poll`] then
@@ -402,7 +397,9 @@ impl Adoption {
             }
             Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
             // After a full reconnect, the client subscribes to its tracks again.
-            Input::Claimed(claimed) if core.quirks.needs_stable_ssrcs && !claimed.keeps_ssrcs => {
+            Input::Claimed(claimed)
+                if core.quirks.needs_stable_ssrcs && claimed.restored.is_none() =>
+            {
                 return Ok(leave::force_reconnect(core, LeaveReason::StateMismatch));
             }
             Input::Claimed(claimed) => return self.go_live(core, now, *claimed),
@@ -415,7 +412,7 @@ impl Adoption {
         &mut self,
         core: &mut Core,
         now: Instant,
-        claimed: Claimed,
+        mut claimed: Claimed,
     ) -> Result<Flow, (Box<Live>, Flow)> {
         let present = self.present(core).map(Arc::clone);
         let (Some(room), Some(me)) = (self.newest.take(), present) else {
@@ -426,6 +423,9 @@ impl Adoption {
         }
         let mut live = Live::new(core, now, room, me);
         live.introduced.is_incomplete = true;
+        let restored = claimed.restored.take();
+        // A client with one connection makes the offer, so its `SyncState` costs no time.
+        let starts_at_once = claimed.has_checkpoint && (restored.is_some() || !core.single);
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
         live.reorder_buffer = Some(ReorderBuffer::new(now));
         let flow = if core.kind.has_signalling() {
@@ -433,20 +433,39 @@ impl Adoption {
         } else {
             live.continue_resource(core, now)
         };
+        if starts_at_once {
+            live.create_peers(core, None);
+        }
+        live.end_revoked_tracks(core, restored.unwrap_or_default());
         live.confirm_presence(core);
         Err((Box::new(live), flow))
     }
 }
 
 impl Live {
+    /// Ends the restored tracks that the room has removed or forbidden during the claim.
+    fn end_revoked_tracks(&self, core: &mut Core, restored: RestoredTracks) {
+        for track in restored.published {
+            if !self.me.tracks.contains_key(&track) {
+                core.output(Output::Media(media::Command::Unpublish { track }));
+            }
+        }
+        for track in restored.subscribed {
+            if !self.subscribed.contains(&track) {
+                core.media(media::Command::Unsubscribe { track });
+            }
+        }
+    }
+
     fn take_over(&mut self, claimed: Claimed, data: VecDeque<Arc<DataOut>>, bytes: usize) {
         let snapshot = claimed.snapshot.unwrap_or_default();
         self.published = Published::of(&self.me, &snapshot.muted_by_client.unwrap_or_default());
         self.subscribed.set_track_settings(snapshot.track_settings);
         self.subscribed.inherit(snapshot.admitted);
-        // Restore only the sequence numbers of messages from the client. Messages to the client may
-        // have been lost with the previous home, so the client reports those numbers in
-        // `SyncState`.
+        self.unsynced = Some(Default::default());
+        for (sender, sequence) in claimed.delivered {
+            self.note_received(sender, sequence);
+        }
         let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));
         let acknowledged = own(claimed.acknowledged);
         // Avoid reporting sequence number 0 after a rejoin. The JavaScript SDK treats 0 as unset
@@ -457,140 +476,4 @@ impl Live {
         self.buffered = data;
         self.buffered_bytes = bytes;
     }
-
-    /// Buffers a data message after a takeover, until the client has reported which messages it
-    /// already received. Drops a lossy message, because that wait can take seconds.
-    pub(in crate::session) fn hold(&mut self, core: &mut Core, message: Arc<DataOut>) {
-        if message.channel.is_lossy() {
-            core.discards.overflowed_data += 1;
-            return;
-        }
-        self.buffered_bytes += message.payload.len();
-        self.buffered.push_back(message);
-        while self.buffered_bytes > core.config.limits.data_queue_bytes_max
-            && let Some(oldest) = self.buffered.pop_front()
-        {
-            self.buffered_bytes -= oldest.payload.len();
-            core.discards.overflowed_data += 1;
-        }
-    }
-
-    /// Creates the peer connections, tracks and subscriptions in the media engine after a takeover.
-    /// Does nothing if the peer connections exist.
-    pub(in crate::session) fn create_peers(
-        &mut self,
-        core: &mut Core,
-        state: Option<&proto::SyncState>,
-    ) {
-        if !core.peers_pending {
-            return;
-        }
-        core.peers_pending = false;
-        let restore = restore(state, core.single, self.channels.acknowledged());
-        // Infer from the client's stream ids whether its data channels are pre-negotiated. The
-        // previous home may have run another server version and chosen differently.
-        let negotiated_channels = match restore.channels.first() {
-            Some((.., id)) => core.single && *id >= NEGOTIATED_CHANNEL_ID_MIN,
-            None => join::negotiates_channels(core),
-        };
-        core.media(media::Command::CreatePeers {
-            single: core.single,
-            negotiated_channels,
-            quirks: core.quirks,
-            restore: Some(Box::new(restore)),
-        });
-        self.fallback.restrict_peers(core);
-        self.publish_again(core);
-        self.restore_subscriptions(core);
-        if !core.single {
-            core.media(media::Command::RestartIce);
-        }
-        self.buffered_bytes = 0;
-        let mut buffered: Vec<_> = std::mem::take(&mut self.buffered).into();
-        // Sort by sequence number. A replayed message can arrive after newer ones, and would
-        // otherwise be dropped as a duplicate.
-        buffered.sort_by_key(|message| message.sequence);
-        for message in buffered {
-            self.handle_room_data(core, &message);
-        }
-    }
-
-    /// Restores the data channels from a `SyncState` that arrived after the peer connections were
-    /// created.
-    pub(in crate::session) fn restore_channels(&self, core: &mut Core, state: &proto::SyncState) {
-        let channels = channels(state);
-        if !channels.is_empty() {
-            core.media(media::Command::RestoreChannels {
-                channels,
-                sequence: self.channels.acknowledged(),
-            });
-        }
-    }
-}
-
-fn restore(state: Option<&proto::SyncState>, single: bool, sequence: u32) -> Restore {
-    let Some(state) = state else {
-        return Restore {
-            sequence,
-            ..Restore::default()
-        };
-    };
-    let offer = state.offer.as_ref().map(|offer| offer.sdp.clone());
-    let answer = state.answer.as_ref().map(|answer| answer.sdp.clone());
-    let descriptions = offer
-        .zip(answer)
-        .filter(|(offer, answer)| !offer.is_empty() && !answer.is_empty())
-        // Identify the server's SDP by `a=ice-lite`, because LiveKit's Go SDK swaps offer and
-        // answer in single peer connection mode.
-        .map(|(offer, answer)| {
-            if single && offer.contains("a=ice-lite") {
-                (answer, offer)
-            } else {
-                (offer, answer)
-            }
-        });
-    Restore {
-        descriptions,
-        channels: channels(state),
-        sequence,
-    }
-}
-
-fn channels(state: &proto::SyncState) -> Vec<(Target, Channel, u16)> {
-    let reported = state.data_channels.iter().take(CHANNELS_MAX);
-    let mut all: Vec<_> = reported.filter_map(channel).collect();
-    for target in [Target::Publisher, Target::Subscriber] {
-        let id = |channel| {
-            all.iter()
-                .find(|one| (one.0, one.1) == (target, channel))
-                .map(|one| one.2)
-        };
-        // Native SDKs omit the `_data_track` channel from `SyncState`. They open it right after the
-        // reliable and lossy channels, so infer its stream id from theirs.
-        if let [Some(one), Some(other), None] =
-            [Channel::Reliable, Channel::Lossy, Channel::DataTrack].map(id)
-            && let step @ 1..=2 = one.abs_diff(other)
-        {
-            all.extend(
-                one.max(other)
-                    .checked_add(step)
-                    .map(|id| (target, Channel::DataTrack, id)),
-            );
-        }
-    }
-    all
-}
-
-fn channel(info: &proto::DataChannelInfo) -> Option<(Target, Channel, u16)> {
-    let channel = match info.label.as_str() {
-        "_reliable" => Channel::Reliable,
-        "_lossy" => Channel::Lossy,
-        "_data_track" => Channel::DataTrack,
-        _ => return None,
-    };
-    let target = match info.target() {
-        proto::SignalTarget::Publisher => Target::Publisher,
-        proto::SignalTarget::Subscriber => Target::Subscriber,
-    };
-    Some((target, channel, u16::try_from(info.id).ok()?))
 }

@@ -3,12 +3,15 @@
 //! SDKs built on LiveKit's Rust SDK try one resume and then do a full reconnect. To hide the
 //! reconnect from other participants, the participant and its republished tracks keep their sids.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_model::agent::JOB_ATTRIBUTE;
+use flotilla_model::id::TrackSid;
 use flotilla_model::limit::REJOINS_MAX;
 use flotilla_model::participant::Participant;
 use flotilla_model::track::Track;
+use livekit_protocol::participant_info::Kind;
 
 use crate::token::Claims;
 
@@ -27,6 +30,18 @@ pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
         && claims.attributes.get(JOB_ATTRIBUTE) == participant.attributes.get(JOB_ATTRIBUTE)
         && claims.kind_number() == participant.kind
         && claims.permission().hidden == participant.permission.hidden
+}
+
+/// Returns the subscriptions that outlive a rejoin. LiveKit's SIP worker takes an unchanged sid for
+/// a resume, and does not subscribe again.
+pub(in crate::session) fn kept_subscriptions(former: &Participant) -> BTreeMap<TrackSid, bool> {
+    let kept = former
+        .subscriptions
+        .explicit
+        .iter()
+        .filter(|_| former.kind == Kind::Sip as i32);
+    kept.map(|(track, wanted)| (track.clone(), *wanted))
+        .collect()
 }
 
 /// Returns whether a resuming client has been replaced by a newer client that joined with the same

@@ -9,6 +9,8 @@ use flotilla_model::command::Rehome;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, Version};
 use std::sync::Arc;
 
+mod every_client;
+
 fn home(world: &World, identity: &str) -> NodeId {
     world.room().participants[&Identity::from(identity)].home
 }
@@ -194,10 +196,10 @@ fn only_the_first_sync_state_message_after_a_takeover_restores_data_channels() {
     world.clients[next].take_media();
     world.send_request(next, ClientMessage::SyncState(sync_state(&[])));
     let media = world.clients[next].take_media();
-    let [media::Command::RestoreChannels { channels, .. }] = &media[..] else {
+    let [media::Command::CorrectPeers(reported)] = &media[..] else {
         panic!("unexpected: {media:?}");
     };
-    assert_eq!(channels.len(), 2);
+    assert_eq!(reported.channels.len(), 2);
     world.send_request(next, ClientMessage::SyncState(sync_state(&[])));
     assert!(world.clients[next].take_media().is_empty());
 }

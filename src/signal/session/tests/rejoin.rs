@@ -175,7 +175,7 @@ fn reconnect_response_does_not_acknowledge_data_sequence_numbers_from_before_a_r
             snapshot: None,
             last_sequence: 7,
             acknowledged,
-            keeps_ssrcs: false,
+            ..Claimed::default()
         })),
     );
     let answer = &world.clients[next].replies[0];

@@ -11,7 +11,7 @@ use flotilla_model::media::Channel;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
 use crate::peer::sctp::{
-    CHANNELS, PEER, PreviousAssociation, Sctp, Session, contain, transport_config,
+    CHANNELS, ChannelPlan, PEER, PreviousAssociation, Sctp, Session, contain, transport_config,
 };
 
 /// The reserved stream id (RFC 8832 §3).
@@ -94,18 +94,57 @@ impl AssociationRestart {
 }
 
 impl Sctp {
-    /// Prepares to restore SCTP after a takeover. Stores the client's open channels and, if
-    /// available, the association state from the previous home.
+    /// Returns the channels whose stream ids this node chooses.
+    pub(crate) fn planned_channels(&self) -> Vec<(Channel, u16)> {
+        let ids: &[u16] = match self.plan {
+            ChannelPlan::Client => &[],
+            ChannelPlan::Negotiated => &[100, 101, 102],
+            // The DTLS client uses even stream ids, the DTLS server odd ones (RFC 8832 §6).
+            ChannelPlan::Server if self.is_dtls_client => &[0, 2, 4],
+            ChannelPlan::Server => &[1, 3, 5],
+        };
+        CHANNELS.into_iter().zip(ids.iter().copied()).collect()
+    }
+
+    /// Prepares to restore SCTP after a takeover, from the previous home's state if that is available.
+    ///
+    /// The checkpoint's stream ids take precedence over those that the client has `reported`.
+    /// Once channels are known, further calls do nothing.
     pub(crate) fn restore_channels(
         &mut self,
-        channels: &[(Channel, u16)],
+        reported: &[(Channel, u16)],
         previous: Option<PreviousAssociation>,
     ) {
-        self.restart = Some(AssociationRestart::new(channels));
+        if self.restart.is_some() || self.restored.is_some() || self.is_open(Channel::Reliable) {
+            return;
+        }
         if let Some(ids) = previous.as_ref().and_then(|it| it.state.custom.as_ref()) {
             self.custom.clone_from(ids);
         }
-        self.resumable = previous.filter(|previous| previous.state.is_restorable());
+        self.resumable = previous.or(self.resumable.take());
+        let stored = self.resumable.as_ref().map(|it| it.state.channels);
+        let ids = CHANNELS
+            .into_iter()
+            .zip(stored.flatten().unwrap_or_default());
+        let mut channels: Vec<_> = ids
+            .filter_map(|(channel, id)| Some((channel, id?)))
+            .collect();
+        channels.extend(reported);
+        // Version 0.1.0 stores no ids.
+        if stored == Some(None) || !channels.is_empty() {
+            channels.extend(self.planned_channels());
+        }
+        if self.current.is_some() {
+            // After a new DTLS handshake, the client may have started an association itself.
+            self.open_negotiated(&AssociationRestart::new(&channels).channels());
+        } else if self.plan != ChannelPlan::Client
+            || channels
+                .iter()
+                .any(|(channel, _)| *channel == Channel::Reliable)
+            || !reported.is_empty()
+        {
+            self.restart = Some(AssociationRestart::new(&channels));
+        }
     }
 
     /// Restores or restarts the association after a takeover. Called once packets can reach the
@@ -119,6 +158,7 @@ impl Sctp {
         }
         let channels = restart.channels();
         if let Some(previous) = self.resumable.take()
+            && previous.state.is_restorable()
             && !channels.is_empty()
             && self.resume(now, previous, &channels)
         {

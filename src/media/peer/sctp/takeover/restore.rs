@@ -301,7 +301,7 @@ impl RestoredAssociation {
             return Outcome::Restart("the client did not acknowledge FORWARD TSN");
         }
         if let Some((_, after)) = pending.retransmit.take_if(|(at, _)| *at <= now) {
-            let after = after * 2;
+            let after = (after * 2).min(RESTORE_TIMEOUT / 2);
             pending.retransmit = Some((now + after, after));
             self.push_skip();
         }
@@ -365,6 +365,17 @@ impl Sctp {
         let outcome = restored.receive(now, &packet);
         self.apply_outcome(now, outcome);
         self.drive(now)
+    }
+
+    /// Gives the client the whole timeout again to acknowledge the FORWARD TSN.
+    pub(crate) fn extend_restore(&mut self, now: Instant) {
+        if let Some(pending) = self
+            .restored
+            .as_mut()
+            .and_then(|restored| restored.pending.as_mut())
+        {
+            pending.until = now + RESTORE_TIMEOUT;
+        }
     }
 
     /// Handles the timers of the restored association, if any.

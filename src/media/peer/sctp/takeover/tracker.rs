@@ -65,6 +65,9 @@ pub(crate) struct AssociationState {
     /// Stream ids of the open channels with application-defined labels, which `SyncState` omits.
     #[n(10)]
     pub(crate) custom: Option<Vec<u16>>,
+    /// The stream id of each of LiveKit's channels that has opened, by discriminant.
+    #[n(11)]
+    pub(crate) channels: Option<[Option<u16>; 3]>,
 }
 
 const fn is_zero(count: &u16) -> bool {
@@ -139,6 +142,13 @@ impl AssociationTracker {
     pub(crate) fn set_custom(&mut self, ids: &[u16]) {
         if let Some(state) = &mut self.state {
             state.custom = (!ids.is_empty()).then(|| ids.to_vec());
+        }
+    }
+
+    /// Records the stream ids of the open channels.
+    pub(crate) fn set_channels(&mut self, ids: [Option<u16>; 3]) {
+        if let Some(state) = &mut self.state {
+            state.channels = Some(ids);
         }
     }
 
@@ -231,6 +241,7 @@ impl AssociationTracker {
             next_request: ours.first,
             streams: Vec::with_capacity(4),
             custom: None,
+            channels: None,
             pending_skips: 0,
         });
     }
