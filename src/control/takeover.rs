@@ -6,6 +6,7 @@
 
 use flotilla_model::id::Epoch;
 
+pub mod claim;
 pub mod credit;
 
 /// How a participant's connections continue on the new home.

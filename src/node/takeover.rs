@@ -25,7 +25,7 @@ use crate::shard::{ShardHandle, Shards};
 
 pub(crate) mod checkpoint;
 mod cipher;
-pub mod claim;
+pub(crate) mod claim;
 mod enforce;
 pub mod history;
 pub(crate) mod proxy;

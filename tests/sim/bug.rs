@@ -50,6 +50,10 @@ bugs! {
     /// After a takeover, the previous home keeps serving the participant. That node receives no
     /// claim, and ignores the move in the Raft log.
     PreviousHomeKeepsServing = "previous-home-keeps-serving",
+    /// A node answers a claim while its stalled session still sends media.
+    LateSessionKeepsSending = "late-session-keeps-sending",
+    /// A previous home ends its replay while the sender's stalled session still holds acknowledged messages.
+    ReplayEndsBeforeSession = "replay-ends-before-session",
     /// The media engine accepts relayed packets of any epoch.
     RelayEpochNotChecked = "relay-epoch-not-checked",
     /// The media engine keeps relaying a track that has no remote subscriber.

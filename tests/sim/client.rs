@@ -1,4 +1,4 @@
-//! A simulated client that behaves like LiveKit's JS and native SDKs.
+//! A simulated client that behaves like LiveKit's SDKs.
 //!
 //! The client joins, publishes and sends numbered data messages, which it buffers for
 //! retransmission. It resumes on the node that the load balancer picks. It rejoins only on request
@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use flotilla_model::id::{ParticipantSid, TrackSid};
-use flotilla_signal::connect::{Connect, JoinParameters, Reconnect};
 use flotilla_signal::proto;
+use flotilla_signal::proto::client_info::Sdk;
 use flotilla_signal::proto::leave_request::Action;
 use flotilla_signal::proto::signal_request::Message as Request;
 use flotilla_signal::proto::signal_response::Message as Response;
-use flotilla_signal::token::{Claims, VideoGrant};
+
 use prost::Message as _;
 
 use crate::message::{Association, Message};
@@ -22,6 +22,8 @@ use crate::observer::Fact;
 use crate::rng::Rng;
 use crate::time::{Time, ms, secs};
 use crate::world::{SimEvent, World};
+
+mod requests;
 
 /// First simulated stream id for signal connections. A connection's stream id is this value plus
 /// its connection id.
@@ -53,6 +55,8 @@ pub enum Timer {
     Retry(u64),
     /// The connection attempt with this id timed out.
     Timeout(u64),
+    /// The load balancer resets the signal connection.
+    Reset,
 }
 
 /// The state of a client's signal connection.
@@ -105,8 +109,12 @@ pub struct Client {
     pub others: BTreeMap<ParticipantSid, String>,
     /// Arrival time of the last packet of each track.
     pub last_packet_at: BTreeMap<TrackSid, Time>,
-    /// Whether the client models an SDK built on the Rust core, instead of the JS SDK.
-    native: bool,
+    /// Whether its last takeover had a checkpoint. The model of a late `SyncState` applies only then,
+    /// because those SDKs otherwise join again.
+    pub has_checkpoint: bool,
+    sdk: Sdk,
+    /// Whether `SyncState` waits for the media connection.
+    owes_sync_state: bool,
     turn: u64,
     attempts: u32,
     misses: u32,
@@ -140,7 +148,13 @@ impl Client {
             received: BTreeMap::new(),
             others: BTreeMap::new(),
             last_packet_at: BTreeMap::new(),
-            native: rng.per_mille(400),
+            has_checkpoint: true,
+            owes_sync_state: false,
+            sdk: if rng.per_mille(400) {
+                [Sdk::Rust, Sdk::Go, Sdk::Swift][number % 3]
+            } else {
+                [Sdk::Js, Sdk::Android, Sdk::Flutter][number % 3]
+            },
             turn: 0,
             attempts: 0,
             misses: 0,
@@ -152,46 +166,11 @@ impl Client {
         }
     }
 
-    fn claims(&self) -> Claims {
-        let seconds = 1_700_000_000 + self.issued_at;
-        Claims {
-            sub: self.identity.clone(),
-            iat: Some(seconds),
-            nbf: Some(seconds),
-            exp: Some(seconds + 36_000),
-            video: Some(VideoGrant {
-                room_join: true,
-                room: self.room.clone(),
-                can_update_own_metadata: Some(true),
-                ..VideoGrant::default()
-            }),
-            ..Claims::default()
-        }
-    }
-
-    fn connect(&self, resume: bool) -> Connect {
-        let sdk = if self.native {
-            proto::client_info::Sdk::Rust
-        } else {
-            proto::client_info::Sdk::Js
-        };
-        let reconnect = resume.then(|| Reconnect {
-            sid: self.sid.clone(),
-            reason: 0,
-        });
-        Connect {
-            claims: self.claims(),
-            parameters: JoinParameters {
-                client: proto::ClientInfo {
-                    sdk: sdk as i32,
-                    protocol: 16,
-                    ..proto::ClientInfo::default()
-                },
-                single_peer_connection: true,
-                auto_subscribe: true,
-                reconnect,
-                ..JoinParameters::default()
-            },
+    /// Returns the longest time that the SDK waits before it resumes.
+    const fn resume_delay(&self) -> u64 {
+        match self.sdk {
+            Sdk::Rust | Sdk::Go | Sdk::Swift => ms(30),
+            _ => ms(500),
         }
     }
 
@@ -232,32 +211,7 @@ impl Client {
         self.next_sequence = 1;
         self.asked_tracks = 0;
         self.resend_above = None;
-    }
-
-    /// Builds the `SyncState` request that follows a resume.
-    fn sync_state(&self) -> proto::SyncState {
-        proto::SyncState {
-            publish_tracks: self
-                .tracks
-                .keys()
-                .map(|sid| proto::TrackPublishedResponse {
-                    cid: format!("cid-{sid}"),
-                    track: Some(proto::TrackInfo {
-                        sid: sid.0.clone(),
-                        ..proto::TrackInfo::default()
-                    }),
-                })
-                .collect(),
-            datachannel_receive_states: self
-                .received
-                .iter()
-                .map(|(sid, last)| proto::DataChannelReceiveState {
-                    publisher_sid: sid.0.clone(),
-                    last_seq: *last,
-                })
-                .collect(),
-            ..proto::SyncState::default()
-        }
+        self.owes_sync_state = false;
     }
 }
 
@@ -288,6 +242,8 @@ impl World {
                     self.attempt_failed(number);
                 }
             }
+            Timer::Reset if self.clients[number].is_in() => self.broken(number, ms(100)),
+            Timer::Reset => {}
             Timer::Tick => {
                 self.after(TICK_INTERVAL, SimEvent::Client(number, Timer::Tick));
                 self.client_tick(number);
@@ -428,7 +384,7 @@ impl World {
                     .close((from, Endpoint::Client(number), SIGNAL + connection));
                 if current == Some(connection) {
                     if client.is_in() {
-                        let within = if client.native { ms(30) } else { ms(500) };
+                        let within = client.resume_delay();
                         self.broken(number, within);
                     } else {
                         self.attempt_failed(number);
@@ -456,6 +412,12 @@ impl World {
                     );
                     if is_new {
                         self.retransmit(number);
+                    }
+                    if std::mem::take(&mut self.clients[number].owes_sync_state) {
+                        self.send_request(
+                            number,
+                            Request::SyncState(self.clients[number].sync_state()),
+                        );
                     }
                 }
             }
@@ -510,7 +472,13 @@ impl World {
                 if !keeps_transport {
                     self.clients[number].association = None;
                 }
-                self.send_request(number, Request::SyncState(state));
+                let client = &mut self.clients[number];
+                client.owes_sync_state = matches!(client.sdk, Sdk::Swift | Sdk::Go)
+                    && client.has_checkpoint
+                    && !keeps_transport;
+                if !client.owes_sync_state {
+                    self.send_request(number, Request::SyncState(state));
+                }
                 if self.clients[number].association.is_some() {
                     self.retransmit(number);
                 }
@@ -557,10 +525,10 @@ impl World {
     }
 
     fn handle_leave(&mut self, number: usize, leave: &proto::LeaveRequest) {
-        let native = self.clients[number].native;
-        match leave.action() {
-            Action::Resume => self.broken(number, if native { ms(30) } else { ms(500) }),
-            Action::Reconnect => {
+        match (leave.action(), self.clients[number].sdk) {
+            // The Android SDK waits for the end of the connection, and the Flutter SDK joins again.
+            (Action::Resume, Sdk::Android) => {}
+            (Action::Resume, Sdk::Flutter) | (Action::Reconnect, _) => {
                 let sid = self.clients[number].sid.clone();
                 let outage = self.clients[number].disconnected_since;
                 if let Some(sid) = sid {
@@ -574,7 +542,8 @@ impl World {
                 self.broken(number, ms(400));
                 self.clients[number].forget_session();
             }
-            Action::Disconnect => self.ended(number),
+            (Action::Resume, _) => self.broken(number, self.clients[number].resume_delay()),
+            (Action::Disconnect, _) => self.ended(number),
         }
     }
 

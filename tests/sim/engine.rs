@@ -23,6 +23,8 @@ use crate::world::{SimEvent, World};
 pub struct Peer {
     /// Index of the client in `World::clients`.
     pub client: usize,
+    /// The connection on which the client receives.
+    pub primary: Target,
     /// Whether the connectivity check has succeeded.
     pub connected: bool,
     /// Whether sending is suspended because another node may serve the client.
@@ -119,10 +121,15 @@ impl World {
     /// Handles a media command from a session.
     pub fn media_command(&mut self, id: u64, key: u64, client: usize, command: media::Command) {
         let boot = self.process(id).boot;
-        if let media::Command::CreatePeers { .. } = &command {
+        if let media::Command::CreatePeers { single, .. } = &command {
             let peer = Peer {
                 client,
                 connected: false,
+                primary: if *single {
+                    Target::Publisher
+                } else {
+                    Target::Subscriber
+                },
                 suspended: false,
                 tracks: BTreeMap::new(),
                 subscribed: BTreeSet::new(),
@@ -224,7 +231,7 @@ impl World {
             return;
         }
         peer.connected = true;
-        let target = Target::Publisher;
+        let target = peer.primary;
         let mut events = vec![media::Event::Connected { target }];
         for channel in [Channel::Reliable, Channel::Lossy] {
             events.push(media::Event::ChannelOpen { target, channel });

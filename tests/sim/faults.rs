@@ -8,6 +8,7 @@ use flotilla_model::command::{Command, ParticipantUpdate, Reply};
 use flotilla_model::id::{Identity, NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 
+use crate::client::Timer;
 use crate::net::{Endpoint, NORMAL};
 use crate::node::{DISK, FEED, Failure, Waiter};
 use crate::observer::Fact;
@@ -42,6 +43,8 @@ pub enum Undo {
     Join,
 }
 
+/// Maximum length of a stall of sessions. Recipients wait that long for a previous home's messages.
+const STALL_MAX: u64 = ms(5_000);
 /// Maximum clock skew that a cluster accepts from a joining node.
 const CLOCK_SKEW_MS: u64 = 5_000;
 /// Minimum and maximum time between state changes of a flapping link.
@@ -228,6 +231,26 @@ impl World {
             Kind::Behind => {
                 self.node(id).feed = (ms(1), ms(400));
                 Undo::Feed(id)
+            }
+            Kind::Stall => {
+                let length = ms(fault.for_ms).min(STALL_MAX);
+                let until = self.now + length;
+                let Some(process) = &mut self.node(id).process else {
+                    return;
+                };
+                if process.sessions_stalled_until + length > until {
+                    return;
+                }
+                process.sessions_stalled_until = until;
+                let boot = process.boot;
+                let clients: Vec<_> = process.sessions.values().map(|task| task.client).collect();
+                for client in clients {
+                    let wait = self.rng.below(2 * length);
+                    if wait < length {
+                        self.after(wait, SimEvent::Client(client, Timer::Reset));
+                    }
+                }
+                return self.after(length, SimEvent::Sessions(id, boot));
             }
             Kind::Drain => {
                 self.set_state(id, NodeState::Draining);

@@ -7,6 +7,7 @@
 
 pub mod audience;
 pub mod bug;
+pub mod claims;
 pub mod client;
 pub mod consensus;
 pub mod detours;

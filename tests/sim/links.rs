@@ -1,26 +1,22 @@
-//! Simulates the inter-node links of `flotilla_node::mesh`. Also handles takeover claims and
+//! Simulates the inter-node links of `flotilla_node::mesh`. Also
 //! dispatches a node's incoming messages.
 //!
 //! A link numbers its frames and buffers them until they are acknowledged. It retransmits them
 //! after a reconnect, unless either process has restarted.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use flotilla_control::liveness::table::is_idle;
-use flotilla_control::takeover::{Mode, Trigger, choose_mode};
+
 use flotilla_model::State;
-use flotilla_model::id::{BootId, Epoch, NodeId, ParticipantSid, RoomName};
+use flotilla_model::id::{BootId, NodeId};
 use flotilla_node::hub::rooms::Outgoing;
 use flotilla_node::mesh::{Body, Inbound, proto};
-use flotilla_node::takeover::claim;
-use flotilla_signal::session::Claimed;
-use tokio::sync::oneshot;
 
 use crate::bug::Bug;
 use crate::message::Message;
 use crate::net::Endpoint;
-use crate::node::{IncomingClaim, OutgoingClaim};
+
 use crate::observer::Fact;
 use crate::time::{ms, secs};
 use crate::world::World;
@@ -29,12 +25,7 @@ use crate::world::World;
 const SILENCE_MAX: u64 = secs(3);
 /// Interval between connection attempts.
 const RETRY: u64 = ms(300);
-/// Timeout for the other nodes' replies when a new home claims a session.
-const CLAIM_TIMEOUT: u64 = ms(600);
-/// Shorter timeout for replies to a session claim, used for nodes that are declared lost.
-const LOST_NODE_CLAIM_TIMEOUT: u64 = ms(20);
-/// Timeout for a session to stop after another node claims it.
-const RELEASE_TIMEOUT: u64 = ms(200);
+
 /// Stream ids of inter-node links start at this value in the simulated network.
 const MESH: u64 = 1 << 40;
 
@@ -69,11 +60,8 @@ impl World {
             ) => {
                 self.claimed_by(id, from, number, request);
             }
-            (Endpoint::Node(_), Message::ClaimReply { id: number, reply }) => {
-                if let Some(claiming) = self.process(id).claiming.get_mut(&number) {
-                    claiming.open.remove(&reply.answered_by());
-                    claiming.replies.push(reply.into_reply());
-                }
+            (Endpoint::Node(from), Message::ClaimReply { id: key, reply }) => {
+                self.claim_replied(id, from, key, *reply)
             }
             (
                 Endpoint::Node(from),
@@ -386,6 +374,18 @@ impl World {
         {
             data.revision = 0;
         }
+        if self.bug == Some(Bug::ReplayEndsBeforeSession)
+            && let Body::ReplayRequest(request) = &body
+            && request.identity.is_empty()
+        {
+            let end = proto::ReplayEnd {
+                room: request.room.clone(),
+                sid: request.sid.clone(),
+                request_id: request.request_id,
+            };
+            self.send_frame(id, from, Some(boot), Body::ReplayEnd(end));
+            return;
+        }
         if let Body::Checkpoint(checkpoint) = body {
             self.process(id).checkpoints.put(now, checkpoint);
             return self.rooms_changed(id);
@@ -397,194 +397,5 @@ impl World {
         };
         self.process(id).rooms.receive(now, inbound);
         self.rooms_changed(id);
-    }
-
-    /// Claims a session for its new home. Sends the claim to all connected nodes, which reply with
-    /// the session state that they store.
-    pub fn claim(
-        &mut self,
-        id: u64,
-        key: u64,
-        room: &RoomName,
-        sid: &ParticipantSid,
-        epoch: Epoch,
-        replaced: Option<Epoch>,
-    ) {
-        let sent_at = self.now;
-        let process = self.process(id);
-        let open: BTreeSet<u64> = process
-            .links
-            .iter()
-            .filter(|(_, link)| link.connected)
-            .map(|(other, _)| *other)
-            .collect();
-        let number = process.number();
-        process.claiming.insert(
-            number,
-            OutgoingClaim {
-                key,
-                open: open.clone(),
-                replies: Vec::new(),
-                epoch,
-                replaced,
-                sent_at,
-            },
-        );
-        if self.bug == Some(Bug::PreviousHomeKeepsServing) {
-            return;
-        }
-        for other in open {
-            let request = proto::ClaimRequest {
-                batch: Vec::new(),
-                room: room.0.clone(),
-                sid: sid.0.clone(),
-                epoch: epoch.0,
-                new_home: id,
-            };
-            let message = Message::Claim {
-                id: number,
-                request,
-            };
-            self.stream(Endpoint::Node(id), Endpoint::Node(other), 2, message);
-        }
-    }
-
-    fn claimed_by(&mut self, id: u64, from: u64, number: u64, request: proto::ClaimRequest) {
-        let room = RoomName(request.room);
-        let sid = ParticipantSid(request.sid);
-        let (release_tx, released) = oneshot::channel();
-        let deadline = self.now + RELEASE_TIMEOUT;
-        let process = self.process(id);
-        let served = process
-            .rooms
-            .release(&room, &sid, Epoch(request.epoch), release_tx)
-            .is_some();
-        process.incoming_claims.push(IncomingClaim {
-            from,
-            id: number,
-            room,
-            sid,
-            released: served.then_some(released),
-            deadline,
-        });
-        self.sessions_soon(id);
-        self.answer_claims(id);
-    }
-
-    /// Replies to pending takeover claims from other nodes. Each reply waits until the local
-    /// session has stopped, or until a timeout.
-    pub fn answer_claims(&mut self, id: u64) {
-        let now = self.now;
-        let instant = self.instant();
-        let process = self.process(id);
-        let mut answers = Vec::new();
-        let mut waiting = Vec::new();
-        for mut claim in std::mem::take(&mut process.incoming_claims) {
-            let is_gone = claim
-                .released
-                .as_mut()
-                .is_none_or(|released| released.try_recv().is_ok());
-            if is_gone || claim.deadline <= now {
-                let reply = proto::ClaimReply {
-                    served: claim.released.is_some(),
-                    ..process.rooms.claim_reply(instant, &claim.room, &claim.sid)
-                };
-                let reply = process.checkpoints.complete_reply(&claim.sid, reply);
-                answers.push((claim.from, claim.id, reply));
-            } else {
-                waiting.push(claim);
-            }
-        }
-        process.incoming_claims = waiting;
-        for (to, number, reply) in answers {
-            let reply = Box::new(PeerClaimReply { by: id, reply });
-            let message = Message::ClaimReply { id: number, reply };
-            self.stream(Endpoint::Node(id), Endpoint::Node(to), 3, message);
-        }
-    }
-
-    /// Completes each outgoing session claim that has received all replies or has timed out.
-    pub fn claims_tick(&mut self, id: u64) {
-        self.answer_claims(id);
-        let now = self.now;
-        let state = Arc::clone(self.node(id).replica.state());
-        let is_lost = |node: &u64| {
-            let node = state.nodes.get(&NodeId(*node));
-            node.is_none_or(|node| node.state.is_lost())
-        };
-        let mut over = Vec::new();
-        for (number, claiming) in &mut self.process(id).claiming {
-            if claiming.sent_at + LOST_NODE_CLAIM_TIMEOUT <= now {
-                claiming.open.retain(|node| !is_lost(node));
-            }
-            if claiming.open.is_empty() || claiming.sent_at + CLAIM_TIMEOUT <= now {
-                over.push(*number);
-            }
-        }
-        for number in over {
-            if let Some(claiming) = self.process(id).claiming.remove(&number) {
-                self.end_claim(id, claiming);
-            }
-        }
-    }
-
-    fn end_claim(&mut self, id: u64, claiming: OutgoingClaim) {
-        let now = self.instant();
-        let OutgoingClaim {
-            key,
-            mut replies,
-            epoch,
-            replaced,
-            ..
-        } = claiming;
-        let only_newest = self.bug == Some(Bug::SequenceFromOneNode);
-        let process = self.process(id);
-        let Some(task) = process.sessions.get_mut(&key) else {
-            return;
-        };
-        let local = process.rooms.claim_reply(now, &task.room, &task.sid);
-        replies.push(process.checkpoints.complete_reply(&task.sid, local));
-        let snapshot =
-            claim::newest_session(&replies).and_then(|bytes| minicbor::decode(bytes).ok());
-        let trigger = Trigger::Resume {
-            previous: task.previous_epoch,
-            replaced,
-            proxied: None,
-        };
-        let mode = choose_mode(epoch, trigger, &claim::checkpoints(&replies)).mode;
-        let last_sequence = if only_newest {
-            replies
-                .iter()
-                .map(|reply| reply.last_sequence)
-                .max()
-                .unwrap_or_default()
-        } else {
-            claim::last_sequence(&replies)
-        };
-        task.claimed = Some(Claimed {
-            snapshot,
-            last_sequence,
-            acknowledged: claim::acknowledged(&replies),
-            ..Claimed::default()
-        });
-        self.observer.coverage.ice_restarts += u64::from(mode == Mode::IceRestart);
-        self.sessions_soon(id);
-    }
-}
-
-/// A node's reply to a session claim, with that node's id.
-#[derive(Clone, Debug)]
-pub struct PeerClaimReply {
-    by: u64,
-    reply: proto::ClaimReply,
-}
-
-impl PeerClaimReply {
-    const fn answered_by(&self) -> u64 {
-        self.by
-    }
-
-    fn into_reply(self) -> proto::ClaimReply {
-        self.reply
     }
 }

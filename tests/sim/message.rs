@@ -131,7 +131,7 @@ pub enum Message {
         /// Id of the `Claim` that this message answers.
         id: u64,
         /// The session state that the replying node stores.
-        reply: Box<crate::links::PeerClaimReply>,
+        reply: Box<proto::ClaimReply>,
     },
     /// A media packet relayed from one node to another.
     Relay {

@@ -12,11 +12,12 @@ use flotilla_control::liveness::quorum::Suspicion;
 use flotilla_control::liveness::table::{IndirectPing, LivenessTable};
 use flotilla_control::orphans::Orphans;
 use flotilla_control::reconcile::Reconciler;
+use flotilla_control::takeover::claim::Claimant;
 use flotilla_control::{drain, rebalance};
 use flotilla_model::State;
 use flotilla_model::cluster::{Node as Record, NodeState};
 use flotilla_model::command::{Command, Origin, Rejection, Reply};
-use flotilla_model::id::{BootId, Epoch, NodeId, ParticipantSid, RequestId, RoomName};
+use flotilla_model::id::{BootId, NodeId, RequestId};
 use flotilla_node::hub::rooms::Rooms;
 use flotilla_node::mesh::{Body, FORMATS, proto};
 use flotilla_node::takeover::store::Store;
@@ -24,9 +25,9 @@ use flotilla_raft::Change;
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::token::Keys;
-use tokio::sync::oneshot;
 
 use crate::bug::Bug;
+use crate::claims::ClaimCall;
 use crate::detours::DetourSearch;
 use crate::engine::Engine;
 use crate::net::Endpoint;
@@ -185,40 +186,6 @@ pub struct IncomingProbe {
     pub ping: IndirectPing,
 }
 
-/// A session claim that this node has sent as the new home, and whose replies are pending.
-#[derive(Debug)]
-pub struct OutgoingClaim {
-    /// Key of the local session that is taking over the participant.
-    pub key: u64,
-    /// Nodes that have not replied.
-    pub open: BTreeSet<u64>,
-    /// Replies received so far.
-    pub replies: Vec<proto::ClaimReply>,
-    /// The session's new epoch.
-    pub epoch: Epoch,
-    /// The participant's epoch before the takeover.
-    pub replaced: Option<Epoch>,
-    /// Time at which the session claim was sent.
-    pub sent_at: Time,
-}
-
-/// Another node's claim of a session. The reply is deferred until the local session has stopped.
-#[derive(Debug)]
-pub struct IncomingClaim {
-    /// The claiming node.
-    pub from: u64,
-    /// Request id of the session claim, repeated in the reply.
-    pub id: u64,
-    /// Room of the claimed participant.
-    pub room: RoomName,
-    /// Sid of the claimed participant.
-    pub sid: ParticipantSid,
-    /// Completes when the session has stopped. `None` if this node had no session.
-    pub released: Option<oneshot::Receiver<()>>,
-    /// Time at which the request times out.
-    pub deadline: Time,
-}
-
 /// The sending end of an inter-node link.
 #[derive(Debug, Default)]
 pub struct Link {
@@ -285,6 +252,8 @@ pub struct Process {
     pub next_key: u64,
     /// Whether an event is scheduled that lets the sessions process their queued inputs.
     pub sessions_due: bool,
+    /// The sessions handle no input before this time.
+    pub sessions_stalled_until: Time,
     /// State changes that Raft has applied, queued for dispatch to the media engine and local
     /// rooms.
     pub feed: VecDeque<Arc<Change>>,
@@ -329,10 +298,10 @@ pub struct Process {
     pub connection_detours: BTreeMap<u64, u64>,
     /// For each destination node, the intermediate node through which media packets are detoured.
     pub packet_detours: BTreeMap<u64, u64>,
-    /// Pending session claims that this node has sent, by request id.
-    pub claiming: BTreeMap<u64, OutgoingClaim>,
+    /// Pending session claims that this node has sent, by request id, each with its session's key.
+    pub claiming: BTreeMap<u64, (u64, Claimant<proto::ClaimReply>)>,
     /// Takeover claims from other nodes. Each waits until the claimed local session has stopped.
-    pub incoming_claims: Vec<IncomingClaim>,
+    pub incoming_claims: Vec<ClaimCall>,
     /// Outbound inter-node links, by remote node id.
     pub links: BTreeMap<u64, Link>,
     /// Inbound inter-node links, by remote node id.
@@ -424,6 +393,7 @@ impl Process {
             sessions: BTreeMap::new(),
             next_key: 1,
             sessions_due: false,
+            sessions_stalled_until: now,
             feed: VecDeque::new(),
             feed_restart: true,
             feed_due: false,

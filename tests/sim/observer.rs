@@ -101,6 +101,17 @@ pub enum Fact<'a> {
         sid: &'a ParticipantSid,
         epoch: Epoch,
     },
+    /// A new home continues the connections that a previous home served in the given epoch.
+    Proxied {
+        sid: &'a ParticipantSid,
+        epoch: Epoch,
+    },
+    /// A node acknowledged a client's message at the timeout, before any other node had it.
+    AcknowledgedAlone {
+        node: u64,
+        sid: &'a ParticipantSid,
+        sequence: u32,
+    },
     /// A node relayed a packet to another node.
     Relayed {
         from: u64,
@@ -224,6 +235,8 @@ pub struct Coverage {
     pub resumed_here: u64,
     pub adoptions: u64,
     pub ice_restarts: u64,
+    pub proxied: u64,
+    pub late_sessions: u64,
     pub refused: u64,
     pub takeovers: u64,
     pub nodes_lost: BTreeMap<&'static str, u64>,
@@ -269,6 +282,8 @@ impl Coverage {
             resumed_here,
             adoptions,
             ice_restarts,
+            proxied,
+            late_sessions,
             refused,
             takeovers,
             nodes_lost,
@@ -299,6 +314,8 @@ impl Coverage {
             (&mut self.resumed_here, resumed_here),
             (&mut self.adoptions, adoptions),
             (&mut self.ice_restarts, ice_restarts),
+            (&mut self.proxied, proxied),
+            (&mut self.late_sessions, late_sessions),
             (&mut self.refused, refused),
             (&mut self.takeovers, takeovers),
             (&mut self.campaigns, campaigns),

@@ -70,6 +70,9 @@ pub enum Kind {
     Lag,
     /// Committed state changes reach the node's media engine and local rooms with a delay.
     Behind,
+    /// The node's sessions handle no input for up to 5 s, while Raft, its lease and media continue.
+    /// Meanwhile a load balancer resets some of their signal connections.
+    Stall,
 }
 
 impl Kind {
@@ -98,6 +101,7 @@ impl Kind {
         (Self::Replace, "replace"),
         (Self::Lag, "lag"),
         (Self::Behind, "behind"),
+        (Self::Stall, "stall"),
     ];
 
     /// Returns the fault's name in simulation plan files.

@@ -49,8 +49,10 @@ pub struct Task {
     /// The result of the takeover claim sent to the other nodes. Stored here until the session
     /// processes it.
     pub claimed: Option<Claimed>,
-    /// The participant's epoch at the time when the client's resume request arrived.
-    pub previous_epoch: Epoch,
+    /// The participant's home and epoch when the client's resume request arrived.
+    pub former: (NodeId, Epoch),
+    /// The inputs from the client and the engine that arrived during a stall.
+    backlog: VecDeque<Input<'static>>,
     receiver: InboxReceiver,
     outcomes: VecDeque<(RequestId, Result<Reply, CommitError>)>,
     /// The signal connection that waits for the join to commit.
@@ -120,6 +122,9 @@ impl World {
                 if association.boot == process.boot && is_known {
                     // Mark the media connection as established, because data has arrived on it.
                     self.engine_reached(id, association.key);
+                    if self.is_stalled(id) {
+                        self.acknowledge_alone(id, client, association.key, &payload);
+                    }
                     let channel = media::Channel::Reliable;
                     let event = media::Event::Data { channel, payload };
                     self.input(id, association.key, Input::Media(event));
@@ -322,7 +327,7 @@ impl World {
         let seed = self.rng.seed();
         let process = self.process(id);
         let Connect { claims, parameters } = connect;
-        let previous_epoch = participant.epoch;
+        let former = (participant.home, participant.epoch);
         let session = Session::adopt(
             now,
             Adopting {
@@ -346,7 +351,7 @@ impl World {
         let key = self.add_task(id, session, client, receiver);
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
             task.connection = Some(connection);
-            task.previous_epoch = previous_epoch;
+            task.former = former;
         }
         self.observer.coverage.adoptions += 1;
         self.opened(id, client, connection);
@@ -370,7 +375,8 @@ impl World {
             client,
             connection: None,
             claimed: None,
-            previous_epoch: Epoch::default(),
+            former: Default::default(),
+            backlog: VecDeque::new(),
             receiver,
             outcomes: VecDeque::new(),
             admission: None,
@@ -384,10 +390,36 @@ impl World {
         key
     }
 
+    fn is_stalled(&mut self, id: u64) -> bool {
+        self.process(id).sessions_stalled_until.0 > self.now.0
+    }
+
+    /// Models the SACK that leaves at its timeout, because a stalled session replicates nothing. The client drops its copy.
+    fn acknowledge_alone(&mut self, id: u64, client: usize, key: u64, payload: &Bytes) {
+        let process = self.process(id);
+        if !process.holds || process.engine.peers[&key].suspended {
+            return;
+        }
+        let sid = process.sessions[&key].sid.clone();
+        let sent = &mut self.clients[client].sent;
+        if let Some(index) = sent.iter().position(|(_, known)| known == payload) {
+            let (sequence, _) = sent.remove(index);
+            self.fact(&Fact::AcknowledgedAlone {
+                node: id,
+                sid: &sid,
+                sequence,
+            });
+        }
+    }
+
     /// Passes an input to a session and handles its outputs.
-    fn input(&mut self, id: u64, key: u64, input: Input<'_>) {
+    fn input(&mut self, id: u64, key: u64, input: Input<'static>) {
         let now = self.instant();
+        let is_stalled = self.is_stalled(id);
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
+            if is_stalled || !task.backlog.is_empty() {
+                return task.backlog.push_back(input);
+            }
             task.session.handle(now, input);
             self.drain_outputs(id, key);
         }
@@ -432,6 +464,9 @@ impl World {
     /// scheduling.
     pub fn run_sessions(&mut self, id: u64) {
         self.process(id).sessions_due = false;
+        if self.is_stalled(id) {
+            return;
+        }
         let keys: Vec<u64> = self.process(id).sessions.keys().copied().collect();
         let mut later = false;
         for key in keys {
@@ -448,6 +483,7 @@ impl World {
     }
 
     fn run_session(&mut self, id: u64, key: u64) {
+        self.drain_outputs(id, key);
         loop {
             let outcome_first = self.rng.per_mille(500);
             let now = self.instant();
@@ -457,7 +493,9 @@ impl World {
             if task.ended.is_some() {
                 return;
             }
-            if outcome_first && let Some((request, result)) = task.outcomes.pop_front() {
+            if let Some(input) = task.backlog.pop_front() {
+                task.session.handle(now, input);
+            } else if outcome_first && let Some((request, result)) = task.outcomes.pop_front() {
                 task.session
                     .handle(now, Input::Committed { request, result });
             } else if let Some(message) = task.receiver.try_receive() {
@@ -535,6 +573,9 @@ impl World {
 
     /// Handles all pending outputs of a session.
     fn drain_outputs(&mut self, id: u64, key: u64) {
+        if self.is_stalled(id) {
+            return;
+        }
         let until = self.now + LINGER_TIMEOUT;
         let state = Arc::clone(self.node(id).replica.state());
         while let Some(task) = self.process(id).sessions.get_mut(&key)
@@ -543,7 +584,6 @@ impl World {
             let client = task.client;
             let connection = task.connection;
             let room = task.room.clone();
-            let sid = task.sid.clone();
             match output {
                 Output::Reply(response) => self.reply(id, key, response),
                 Output::Encoded(response) => {
@@ -559,9 +599,7 @@ impl World {
                         self.propose_as(id, request, change, Waiter::Session(key));
                     }
                 }
-                Output::Claim { epoch, replaced } => {
-                    self.claim(id, key, &room, &sid, epoch, replaced)
-                }
+                Output::Claim { epoch, replaced } => self.claim(id, key, epoch, replaced),
                 Output::Read => unreachable!("simulated clients request no data blobs"),
                 Output::Media(command) => self.media_command(id, key, client, command),
                 Output::Data(data) => {
@@ -609,6 +647,7 @@ impl World {
                 sid: &sid,
                 epoch,
             });
+            self.checkpoint_session(id, key);
         }
         let Some(task) = self.process(id).sessions.get_mut(&key) else {
             return;
@@ -641,6 +680,7 @@ impl World {
     }
 
     fn end_session(&mut self, id: u64, key: u64) {
+        self.offer_proxy(id, key);
         let process = self.process(id);
         let Some(task) = process.sessions.get_mut(&key) else {
             return;
@@ -687,6 +727,9 @@ impl World {
 
     /// Fires session timeouts, closes lingering connections and sends queued data.
     pub fn sessions_tick(&mut self, id: u64) {
+        if self.is_stalled(id) {
+            return;
+        }
         let now = self.now;
         let instant = self.instant();
         let sends = self.may_send(id);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::audience::webhooks::RESUME_WINDOW;
+use flotilla_control::takeover::claim::Move;
 use flotilla_media::command::Command;
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
@@ -266,8 +267,11 @@ impl Task {
         let claim = Claim {
             session: self.session_ref(epoch),
             previous_home,
-            previous_epoch,
-            replaced,
+            moved: Move {
+                epoch,
+                previous: previous_epoch,
+                replaced,
+            },
             is_restored: restored.is_some(),
         };
         Box::pin(self.node.takeover.clone().claim_session(claim))

@@ -3,15 +3,16 @@
 //!
 //! The previous home ends the session and offers to forward the client's packets. Standbys reply
 //! with their checkpoints. The room's homes report the last reliable data message that they
-//! received from the client.
+//! received from the client. [`flotilla_control::takeover::claim`] makes the decisions.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use flotilla_control::takeover::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
+use flotilla_control::takeover::claim::{Claimant, Link, Move, Reply, Report, Responder, Response};
+use flotilla_control::takeover::{CheckpointInfo, Mode};
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
-use flotilla_raft::FeedError;
+
 use flotilla_signal::session::Claimed;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -19,24 +20,14 @@ use tokio::sync::oneshot;
 use tracing::info;
 
 use super::{SessionRef, Takeover};
-use crate::inbox::Inbox;
+
 use crate::mesh::Claims;
-use crate::mesh::proto::{ClaimReply, ClaimRequest, ProxyOffer};
+use crate::mesh::proto::{ClaimReply, ClaimRequest};
 use crate::peers::Transports;
 use crate::shard::ShardCommand;
 
-/// Timeout for a takeover claim sent to a node of this region. If the previous home does not
-/// respond, its lease expires within this time.
-const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
-/// Timeout for a takeover claim sent to a node of another region. The node's RTT is added.
-const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Timeout for a takeover claim sent to a node that is declared lost. Such a node may still run and
-/// have the newest checkpoint.
-const LOST_TIMEOUT: Duration = Duration::from_millis(20);
 /// Timeout for a claim that the previous home passes to its standby.
 const STANDBY_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a local session may take to end when another node claims it.
-const RELEASE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Parameters of a takeover claim. This node sends the claim after Raft has made it the
 /// participant's home.
@@ -44,27 +35,24 @@ pub(crate) struct Claim {
     pub(crate) session: SessionRef,
     /// The participant's home when the resume arrived.
     pub(crate) previous_home: NodeId,
-    /// The participant's epoch when the resume arrived.
-    pub(crate) previous_epoch: Epoch,
-    /// The participant's epoch just before the move, if the session received the `ParticipantMoved`
-    /// event.
-    pub(crate) replaced: Option<Epoch>,
+    pub(crate) moved: Move,
     /// Whether the session has adopted connections that this node restored as the standby.
     pub(crate) is_restored: bool,
 }
 
-impl Claim {
-    fn decide<'a>(
-        &self,
-        proxied: Option<Epoch>,
-        replies: impl IntoIterator<Item = &'a ClaimReply>,
-    ) -> Decision {
-        let trigger = Trigger::Resume {
-            previous: self.previous_epoch,
-            replaced: self.replaced,
-            proxied,
-        };
-        choose_mode(self.session.epoch, trigger, &checkpoints(replies))
+impl Reply for ClaimReply {
+    fn report(&self) -> Report {
+        Report {
+            checkpoint: CheckpointInfo {
+                epoch: Epoch(self.epoch),
+                number: self.number,
+                has_keys: !self.publisher.is_empty() || !self.subscriber.is_empty(),
+            },
+            has_session: !self.session.is_empty(),
+            proxied: self.proxy.as_ref().map(|offer| Epoch(offer.epoch)),
+            dispatched: self.in_room.then_some(self.last_sequence),
+            reached: self.reached,
+        }
     }
 }
 
@@ -77,30 +65,39 @@ impl Takeover {
         let SessionRef {
             room, sid, epoch, ..
         } = &claim.session;
-        let mut requests: FuturesUnordered<_> = self
-            .recipients(&claim)
-            .into_iter()
-            .map(|(node, timeout)| self.request(&claim.session, node, timeout))
+        let sources = self.sources(&claim);
+        let mut claimant = Claimant::new(started, claim.moved, &self.group.state(), sources);
+        if claim.is_restored {
+            claimant.set_restored(Mode::Standby);
+        }
+        let mut requests: FuturesUnordered<_> = claimant
+            .recipients()
+            .map(|(node, by)| self.request(&claim.session, node, by - started))
             .collect();
-        let mut replies = Vec::new();
-        let mut is_proxied = false;
-        while let Some(response) = requests.next().await {
-            let Some((node, mut reply)) = response else {
-                continue;
+        while let state = self.group.state()
+            && let Some(wake) = claimant.poll(Instant::now(), &state)
+        {
+            let lost = claimant.lost_count(&state);
+            let (node, reply) = tokio::select! {
+                biased;
+                Some(response) = requests.next() => response,
+                () = tokio::time::sleep_until(wake.into()) => continue,
+                () = self.group.watch_until(|state| claimant.lost_count(state) > lost) => continue,
             };
-            let offer = reply.proxy.take();
-            replies.push(reply);
-            if let Some(offer) = offer
-                && !is_proxied
-                && !claim.is_restored
-            {
-                is_proxied = self
-                    .accept_proxy_offer(&claim, node, &offer, &replies)
-                    .await;
+            let has_offer = reply.as_ref().is_some_and(|reply| reply.proxy.is_some());
+            match claimant.handle_reply(node, reply, &self.local_reply(room, sid)) {
+                Some(reply) => {
+                    if self.accept_proxy_offer(&claim.session, node, reply).await {
+                        claimant.set_restored(Mode::Proxied);
+                    }
+                }
+                None if has_offer => info!(proxy = %node, "ignoring a stale proxy offer"),
+                None => {}
             }
         }
-        replies.push(self.local_reply(room, sid));
-        let decision = claim.decide(None, &replies);
+        let served = claimant.replies().iter().any(|reply| reply.served);
+        let outcome = claimant.finish(self.local_reply(room, sid));
+        let mode = outcome.mode;
         let state = self.group.state();
         // Skip restoring the DTLS state if the participant has moved again. This node would
         // otherwise use DTLS record sequence numbers that are reserved for the next home.
@@ -116,7 +113,7 @@ impl Takeover {
             );
             Some(Box::new(snapshot.transport))
         };
-        let newest = decision.checkpoint.map(|index| &replies[index]);
+        let newest = outcome.connections;
         let transports = Transports {
             publisher: newest.and_then(|newest| open(&newest.publisher)),
             subscriber: newest.and_then(|newest| open(&newest.subscriber)),
@@ -129,29 +126,25 @@ impl Takeover {
             &transports.subscriber
         };
         let claimed = Claimed {
-            snapshot: newest_session(&replies).and_then(|sealed| self.cipher.open(sid, sealed)),
-            last_sequence: last_sequence(&replies),
-            acknowledged: acknowledged(&replies),
+            snapshot: outcome
+                .session
+                .and_then(|reply| self.cipher.open(sid, &reply.session)),
+            last_sequence: outcome.last_sequence,
+            acknowledged: outcome.acknowledged,
             delivered: receiving
                 .iter()
                 .flat_map(|one| one.delivered())
                 .cloned()
                 .collect(),
             has_checkpoint: receiving.is_some() && transports.descriptions.is_some(),
-            restored: (claim.is_restored || is_proxied).then(Default::default),
+            restored: matches!(mode, Mode::Standby | Mode::Proxied).then(Default::default),
         };
-        let mode = if claim.is_restored {
-            Mode::Standby
-        } else if is_proxied {
-            Mode::Proxied
-        } else {
-            decision.mode
-        };
+
         self.history.adopted(sid, *epoch, mode);
         info!(
             epoch = epoch.0,
             elapsed_us = started.elapsed().as_micros() as u64,
-            served = replies.iter().any(|reply| reply.served),
+            served,
             keys = transports.publisher.is_some() || transports.subscriber.is_some(),
             mode = mode.name(),
             last_sequence = claimed.last_sequence,
@@ -161,31 +154,23 @@ impl Takeover {
         (claimed, transports)
     }
 
-    /// Returns the nodes to send a takeover claim to, each with its RPC timeout.
-    fn recipients(&self, claim: &Claim) -> Vec<(NodeId, Duration)> {
+    /// Returns the nodes that may have the session's state.
+    fn sources(&self, claim: &Claim) -> Vec<(NodeId, Link)> {
         let state = self.group.state();
         let mesh = self.hub.mesh();
         let links = mesh.health();
         let SessionRef { room, sid, .. } = &claim.session;
         let nodes = self.hub.takeover_sources(room, sid, claim.previous_home);
-        let recipients = nodes.into_iter().filter_map(|node| {
-            let link = links.get(&node).copied().unwrap_or_default();
-            if state.nodes.contains_key(&node) {
-                return link.connected.then_some((node, CLAIM_TIMEOUT));
-            }
-            let region = &state.node(node)?.region;
-            let delay = match link.last_response {
-                _ if link.connected => link
-                    .round_trip
-                    .unwrap_or_else(|| state.regions.round_trip(region)),
-                // The link is new, so the handshakes of TCP and TLS come first.
-                None if !state.regions.is_silent(region) => 3 * state.regions.round_trip(region),
-                _ => return None,
-            };
-            (!mesh.is_unreachable(node))
-                .then_some((node, (REMOTE_TIMEOUT + delay).min(CLAIM_TIMEOUT)))
-        });
-        recipients.collect()
+        let link_to = |node| match links.get(&node).copied().unwrap_or_default() {
+            _ if !state.nodes.contains_key(&node) && mesh.is_unreachable(node) => Link::Down,
+            link if link.connected => Link::Connected(link.round_trip),
+            link if link.last_response.is_none() => Link::New,
+            _ => Link::Down,
+        };
+        nodes
+            .into_iter()
+            .map(|node| (node, link_to(node)))
+            .collect()
     }
 
     async fn request(
@@ -193,7 +178,7 @@ impl Takeover {
         session: &SessionRef,
         node: NodeId,
         timeout: Duration,
-    ) -> Option<(NodeId, ClaimReply)> {
+    ) -> (NodeId, Option<ClaimReply>) {
         let request = ClaimRequest {
             room: session.room.0.clone(),
             sid: session.sid.0.clone(),
@@ -201,46 +186,22 @@ impl Takeover {
             new_home: self.node.0,
             batch: Vec::new(),
         };
-        tokio::select! {
-            biased;
-            reply = self.hub.mesh().claim(node, request, timeout) => Some((node, reply?)),
-            () = self.wait_until_lost(node) => None,
-        }
-    }
-
-    /// Waits until the replicated state marks `node` as lost, and then sleeps for [`LOST_TIMEOUT`].
-    /// The node's lease has expired by then.
-    async fn wait_until_lost(&self, node: NodeId) {
-        let mut feed = self.group.feed();
-        let mut state = Arc::clone(feed.start());
-        while state.node(node).is_some_and(|node| !node.state.is_lost()) {
-            state = match feed.next().await {
-                Ok(change) => Arc::clone(&change.state),
-                Err(FeedError::Lagged(_)) => feed.restart(),
-                Err(FeedError::Stopped) => std::future::pending().await,
-            };
-        }
-        tokio::time::sleep(LOST_TIMEOUT).await;
+        (node, self.hub.mesh().claim(node, request, timeout).await)
     }
 
     /// Accepts an offer from the previous home, `proxy`, to forward the client's packets, and
-    /// restores the peer connections here. Returns false if the offer is stale or cannot be
-    /// decoded.
+    /// restores the peer connections here. Returns false if the offer cannot be decoded.
     async fn accept_proxy_offer(
         &self,
-        claim: &Claim,
+        session: &SessionRef,
         proxy: NodeId,
-        offer: &ProxyOffer,
-        replies: &[ClaimReply],
+        reply: &ClaimReply,
     ) -> bool {
-        let session = &claim.session;
-        let local = self.local_reply(&session.room, &session.sid);
-        let decision = claim.decide(Some(Epoch(offer.epoch)), replies.iter().chain([&local]));
-        if decision.mode != Mode::Proxied {
-            info!(%proxy, epoch = offer.epoch, "ignoring a stale proxy offer: the participant had another home since");
-            return false;
-        }
-        let snapshots = self.open_offer(&session.sid, offer);
+        let snapshots: Vec<_> = reply
+            .proxy
+            .iter()
+            .flat_map(|offer| self.open_offer(&session.sid, offer))
+            .collect();
         if snapshots.is_empty() {
             return false;
         }
@@ -275,21 +236,29 @@ impl Takeover {
         true
     }
 
-    /// Stops the media of a claimed session whose task is late. The lease does not, because this node still holds it.
-    async fn suspend_late_session(
-        &self,
-        room: &RoomName,
-        sid: &ParticipantSid,
-        claimed: Epoch,
-        inbox: &Inbox,
-    ) {
-        let is_outdated = self.group.state().rooms.get(room).is_some_and(|room| {
-            let mut served = room.participants.at(self.node);
-            served.any(|one| one.sid == *sid && one.epoch >= claimed)
-        });
-        // The session will ignore a claim that is not newer than itself.
-        if is_outdated {
-            return;
+    /// Ends or suspends the local session of a claimed participant. Returns whether there was one.
+    async fn release(&self, room: &RoomName, sid: &ParticipantSid, epoch: Epoch) -> bool {
+        let (done, mut released) = oneshot::channel();
+        let Some(inbox) = self.hub.release(room, sid, epoch, done) else {
+            return false;
+        };
+        let responder = Responder::new(Instant::now(), self.node, epoch);
+        let mut is_releasing = true;
+        loop {
+            let state = self.group.state();
+            let participant = state
+                .rooms
+                .get(room)
+                .and_then(|room| room.participants.with_sid(sid));
+            match responder.poll(Instant::now(), is_releasing, participant.map(Arc::as_ref)) {
+                Response::Wait(until) => {
+                    is_releasing = tokio::time::timeout_at(until.into(), &mut released)
+                        .await
+                        .is_err()
+                }
+                Response::Reply => return true,
+                Response::SuspendAndReply => break,
+            }
         }
         info!(participant = %sid, "suspending a claimed session that has not ended in time");
         if let Some(shards) = self.shards.get().and_then(Weak::upgrade) {
@@ -297,6 +266,7 @@ impl Takeover {
                 shard.send(ShardCommand::Suspend(inbox.clone())).await;
             }
         }
+        true
     }
 
     fn local_reply(&self, room: &RoomName, sid: &ParticipantSid) -> ClaimReply {
@@ -320,15 +290,7 @@ impl Claims for Takeover {
         if let Some(restored) = &restored {
             self.close_restored(restored, Some(new_home)).await;
         }
-        let (done, released) = oneshot::channel();
-        let session = self.hub.release(&room, &sid, epoch, done);
-        if let Some(inbox) = &session
-            && tokio::time::timeout(RELEASE_TIMEOUT, released)
-                .await
-                .is_err()
-        {
-            self.suspend_late_session(&room, &sid, epoch, inbox).await;
-        }
+        let served = self.release(&room, &sid, epoch).await;
         let mut proxy = self.store.take_offer(Instant::now(), &sid, new_home);
         if let Some(offer) = &proxy
             && !self.group.state().nodes.contains_key(&new_home)
@@ -337,62 +299,11 @@ impl Claims for Takeover {
             proxy = None;
         }
         ClaimReply {
-            served: session.is_some() || restored.is_some(),
+            served: served || restored.is_some(),
             proxy,
             ..self.local_reply(&room, &sid)
         }
     }
-}
-
-/// Returns the metadata of the checkpoint in each claim reply, as input for [`choose_mode`].
-pub fn checkpoints<'a>(replies: impl IntoIterator<Item = &'a ClaimReply>) -> Vec<CheckpointInfo> {
-    let infos = replies.into_iter().map(|reply| CheckpointInfo {
-        epoch: Epoch(reply.epoch),
-        number: reply.number,
-        has_keys: !reply.publisher.is_empty() || !reply.subscriber.is_empty(),
-    });
-    infos.collect()
-}
-
-/// Returns the newest encrypted session snapshot among the replies. Former homes and standbys may
-/// have older snapshots.
-#[must_use]
-pub fn newest_session(replies: &[ClaimReply]) -> Option<&[u8]> {
-    let candidates = replies.iter().filter(|reply| !reply.session.is_empty());
-    let newest = candidates.max_by_key(|reply| (reply.epoch, reply.number))?;
-    Some(&newest.session)
-}
-
-/// Returns the sequence number of the client's last reliable data message that reached every node
-/// serving the room.
-///
-/// The result is at least 1 if any node received a message, because the JavaScript SDK treats 0 as
-/// absent.
-#[must_use]
-pub fn last_sequence(replies: &[ClaimReply]) -> u32 {
-    let has_sent = replies
-        .iter()
-        .any(|reply| reply.last_sequence > 0 || reply.reached > 0);
-    let lowest = room_sequences(replies).min().unwrap_or_default();
-    lowest.max(has_sent.into())
-}
-
-/// Returns the sequence number of the last data message that the previous home may have
-/// acknowledged to the client.
-///
-/// A home acknowledges a message only after all nodes serving the room have it. The result is
-/// therefore the lowest nonzero number that those nodes report. Zero means that a node started
-/// serving the room later. If the home served the room alone, the standby's number is used.
-#[must_use]
-pub fn acknowledged(replies: &[ClaimReply]) -> u32 {
-    let reached = || replies.iter().map(|reply| reply.reached).max();
-    let lowest = room_sequences(replies).filter(|number| *number > 0).min();
-    lowest.or_else(reached).unwrap_or_default()
-}
-
-fn room_sequences(replies: &[ClaimReply]) -> impl Iterator<Item = u32> {
-    let in_room = replies.iter().filter(|reply| reply.in_room);
-    in_room.map(|reply| reply.last_sequence)
 }
 
 #[cfg(test)]

@@ -261,13 +261,7 @@ impl Store {
 
     /// Records that `new_home` has claimed the participant. Discards any stored offer to forward
     /// the client's packets to a different node.
-    pub(super) fn put_claim(
-        &self,
-        now: Instant,
-        sid: &ParticipantSid,
-        new_home: NodeId,
-        epoch: Epoch,
-    ) {
+    pub fn put_claim(&self, now: Instant, sid: &ParticipantSid, new_home: NodeId, epoch: Epoch) {
         let mut entries = self.lock();
         let entry = entries.entry(sid.clone()).or_default();
         entry.claim = entry.claim.max(Some((epoch, now)));
@@ -277,13 +271,14 @@ impl Store {
     }
 
     /// Returns the new home that has requested forwarding of the client's packets, if any.
-    pub(super) fn proxy_target(&self, now: Instant, sid: &ParticipantSid) -> Option<NodeId> {
+    #[must_use]
+    pub fn proxy_target(&self, now: Instant, sid: &ParticipantSid) -> Option<NodeId> {
         self.lock().get(sid)?.proxy_target(now)
     }
 
     /// Stores connection snapshots until `new_home` claims them. This node already forwards the
     /// packets of those connections to `new_home`.
-    pub(super) fn put_offer(
+    pub fn put_offer(
         &self,
         now: Instant,
         sid: &ParticipantSid,
@@ -297,7 +292,8 @@ impl Store {
 
     /// Removes and returns the connection snapshots stored for `new_home`, so that they are
     /// restored at most once.
-    pub(super) fn take_offer(
+    #[must_use]
+    pub fn take_offer(
         &self,
         now: Instant,
         sid: &ParticipantSid,

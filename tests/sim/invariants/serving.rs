@@ -1,6 +1,6 @@
-//! Invariant I4: at most one node serves a participant in each epoch.
+//! Invariant I4: at most one node serves a participant in each epoch, and at most one continues its streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_model::id::{Epoch, ParticipantSid};
 
@@ -9,7 +9,10 @@ use crate::observer::{Context, Fact};
 
 /// Tracks the node that served each participant in each epoch.
 #[derive(Default)]
-pub struct SingleHome(BTreeMap<(ParticipantSid, Epoch), u64>);
+pub struct SingleHome {
+    homes: BTreeMap<(ParticipantSid, Epoch), u64>,
+    continued: BTreeSet<(ParticipantSid, Epoch)>,
+}
 
 impl Invariant for SingleHome {
     fn name(&self) -> &'static str {
@@ -17,11 +20,16 @@ impl Invariant for SingleHome {
     }
 
     fn observe(&mut self, _context: &Context, fact: &Fact<'_>) -> Result<(), String> {
+        if let Fact::Proxied { sid, epoch } = fact
+            && !self.continued.insert(((*sid).clone(), *epoch))
+        {
+            return Err(format!("two homes continue epoch {epoch} of {sid}"));
+        }
         let Fact::Serves { node, sid, epoch } = fact else {
             return Ok(());
         };
         let key = ((*sid).clone(), *epoch);
-        let first = *self.0.entry(key).or_insert(*node);
+        let first = *self.homes.entry(key).or_insert(*node);
         if first == *node {
             return Ok(());
         }

@@ -20,7 +20,7 @@ pub(crate) fn run_checked(seeds: u64) -> Record {
 
 #[test]
 fn first_random_simulations_satisfy_all_invariants() {
-    assert!(run_checked(10).coverage.takeovers > 0);
+    assert!(run_checked(10).coverage.proxied > 0);
 }
 
 #[test]

@@ -285,6 +285,7 @@ impl Rooms {
         | ReplayCause::Lost(former)
         | ReplayCause::Recovered(former)) = cause;
         let sources = self.takeover_sources(now, name, &moved.sid, former);
+        let has_late_sender = self.has_moved_session(name);
         let Some(local) = self.rooms.get_mut(name) else {
             return;
         };
@@ -310,6 +311,13 @@ impl Rooms {
             request_id: self.last_request_id,
         };
         let mut session = local.sessions.get_mut(&moved.sid);
+        if has_late_sender && let Some(session) = &mut session {
+            let pending = (boot_of(&self.state, self.node), request.request_id);
+            session.update_replay_requests(|open| open.extend([(self.node, pending)]));
+            local
+                .postponed_ends
+                .push((self.node, end_of(request.clone())));
+        }
         for record in sources.iter().filter_map(|node| self.state.node(*node)) {
             let node = &record.id;
             let is_meant = match cause {
@@ -395,9 +403,7 @@ impl Rooms {
         request: proto::ReplayRequest,
     ) {
         let name = RoomName(request.room.clone());
-        if request.identity.is_empty() {
-            return self.end_replays_after_moved_sessions(&name, vec![(from, end_of(request))]);
-        }
+
         let state = Arc::clone(&self.state);
         let present = state.rooms.get(&name).and_then(|room| {
             let identity = Identity(request.identity.clone());
@@ -410,16 +416,7 @@ impl Rooms {
             self.replay_cached(now, &name, moved, NodeId(request.former), Some(&has));
         }
 
-        let end = end_of(request);
-        match self.rooms.get_mut(&name) {
-            // A marker also ends the session's earlier requests, so it must not overtake a postponed one.
-            Some(local) if !local.postponed_ends.is_empty() => {
-                local.postponed_ends.push((from, end))
-            }
-            _ => self
-                .outgoing
-                .push(Outgoing::new(&state, from, Body::ReplayEnd(end), true)),
-        }
+        self.end_replays_after_moved_sessions(&name, vec![(from, end_of(request))]);
     }
 
     /// Called after this node has missed committed changes. Replays cached data messages to the

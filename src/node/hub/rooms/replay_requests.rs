@@ -31,7 +31,7 @@ impl LocalSession {
 
 impl Rooms {
     /// Whether the session of a participant that has moved away still runs. Its inbox may hold acknowledged messages.
-    fn has_moved_session(&self, name: &RoomName) -> bool {
+    pub(super) fn has_moved_session(&self, name: &RoomName) -> bool {
         let Some((local, room)) = self.rooms.get(name).zip(self.state.rooms.get(name)) else {
             return false;
         };
@@ -48,9 +48,10 @@ impl Rooms {
         name: &RoomName,
         ends: Vec<(NodeId, proto::ReplayEnd)>,
     ) {
-        if !ends.is_empty()
-            && self.has_moved_session(name)
-            && let Some(local) = self.rooms.get_mut(name)
+        // A marker also ends the session's earlier requests, so it must not overtake a postponed one.
+        let must_wait = !ends.is_empty() && self.has_moved_session(name);
+        if let Some(local) = self.rooms.get_mut(name)
+            && (must_wait || !local.postponed_ends.is_empty())
         {
             return local.postponed_ends.extend(ends);
         }

@@ -19,6 +19,8 @@ fn simulations_with_random_faults_satisfy_all_invariants() {
         ("resumes", coverage.resumes, 1000),
         ("takeovers", coverage.takeovers, 500),
         ("adoptions", coverage.adoptions, 500),
+        ("proxied takeovers", coverage.proxied, 100),
+        ("late sessions", coverage.late_sessions, 20),
         ("elections", coverage.elections, 300),
         ("leaders hit by faults", coverage.leaders_hit, 300),
         ("snapshots installed", coverage.snapshots, 50),
