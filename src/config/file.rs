@@ -55,6 +55,7 @@ pub(crate) struct Rtc {
     pub(crate) bind_address: Option<IpAddr>,
     pub(crate) node_ip: IpList,
     pub(crate) standby_candidate: Option<bool>,
+    pub(crate) standby_candidate_safari: Option<bool>,
     pub(crate) enable_loopback_candidate: Option<bool>,
     #[serde(deserialize_with = "value::limit")]
     pub(crate) datachannel_slow_threshold: usize,

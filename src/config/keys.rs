@@ -240,7 +240,13 @@ const KEYS: &[Key] = &[
         "rtc.standby_candidate",
         "true or false",
         "true",
-        "Give the Python and Node SDKs, desktop Chromium and Firefox, and libdatachannel an ICE candidate of their standby. Their media then continues about a second after a node fails silently, behind any load balancer. Home and standby both need it. See docs/takeover.md.",
+        "Give clients an ICE candidate of their standby. Their media and data then continue about a second after a node fails silently, behind any load balancer. Home and standby both need it. See docs/failures.md.",
+    ),
+    node(
+        "rtc.standby_candidate_safari",
+        "true or false",
+        "false",
+        "Also give that candidate to Safari, to other browsers on iOS, and to unknown browsers. This is untested, so try a frozen node with your own clients first.",
     ),
     node(
         "rtc.enable_loopback_candidate",

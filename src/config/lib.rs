@@ -185,6 +185,8 @@ pub struct Config {
     pub connectivity: Connectivity,
     /// Whether clients get an ICE candidate of their standby.
     pub has_standby_candidate: bool,
+    /// `rtc.standby_candidate_safari`.
+    pub has_safari_standby_candidate: bool,
     /// Addresses advertised as ICE candidates. If empty, the host's addresses are used.
     pub node_ips: Vec<IpAddr>,
     /// How the node finds its addresses if `node_ips` is empty.
@@ -434,6 +436,7 @@ impl Config {
             node_ips: file.rtc.node_ip.0,
             addresses,
             has_standby_candidate: file.rtc.standby_candidate.unwrap_or(true),
+            has_safari_standby_candidate: file.rtc.standby_candidate_safari.unwrap_or(false),
             loopback_candidate: file
                 .rtc
                 .enable_loopback_candidate

@@ -157,6 +157,18 @@ pub enum Command {
         /// The client's report. Its `transport` is ignored.
         reported: Box<Restore>,
     },
+    /// Stops offers and their timeouts, because the client has no signal connection. Its resume ends that.
+    PauseNegotiation {
+        /// The peer connection.
+        peer: PeerId,
+    },
+    /// Makes the connection appear broken to the client, until [`Self::RestartIce`]. The engine still receives.
+    Withhold {
+        /// The peer connection.
+        peer: PeerId,
+        /// The packets that the engine does not send.
+        what: flotilla_model::media::Withheld,
+    },
     /// Suspends or resumes a peer connection that another node may have taken over.
     ///
     /// While suspended, the engine sends the client nothing and drops the client's data messages.

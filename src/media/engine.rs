@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, NodeId};
+use flotilla_model::media::Withheld;
 use flotilla_model::rate;
 use flotilla_model::rate::RateLimiter;
 use flotilla_model::track::Kind;
@@ -624,7 +625,11 @@ impl Engine {
             && !peer.suspended
             && let Some((to, bytes)) = peer.transport.poll_transmit()
         {
-            self.transmits.push(to, &bytes);
+            match peer.withheld {
+                Some(Withheld::AllPackets) => {}
+                Some(Withheld::CheckResponses) if classify(&bytes) == Class::Stun => {}
+                _ => _ = self.transmits.push(to, &bytes),
+            }
             is_backed_up = self.transmits.is_nearly_full();
         }
         let deadline = [

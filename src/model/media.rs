@@ -155,8 +155,17 @@ pub struct Quirks {
     pub needs_dependency_descriptor: bool,
     /// How the client gets its standby's candidate. `None` unless it is known to follow a nomination by that node.
     pub standby_candidate: Option<CandidateDelivery>,
-    /// The client stops reading a track when its SSRC changes. Its standby continues its streams, without a nomination.
+    /// The client stops reading a track when its SSRC changes. Only its standby or a proxy can continue its streams.
     pub needs_stable_ssrcs: bool,
+}
+
+/// What a node withholds from a peer connection, so that a client without signalling resumes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Withheld {
+    /// The responses to connectivity checks. libwebrtc then reports `disconnected`, and later `failed`.
+    CheckResponses,
+    /// All packets, because Pion takes any packet for proof of a working connection.
+    AllPackets,
 }
 
 /// How a client gets an ICE candidate.

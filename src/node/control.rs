@@ -68,7 +68,7 @@ pub struct Follower {
     pub shard_events: mpsc::Receiver<ShardEvent>,
     /// This node's takeover checkpoints and its record of recent takeovers.
     pub takeover: Arc<Takeover>,
-    /// Continues the sessions of encoders after a takeover.
+    /// Starts the sessions that this node continues as their standby.
     pub sessions: Arc<Sessions>,
     /// Closes the signal connections that this node passes to lost nodes.
     pub close_forwarded: Box<dyn Fn(&State) + Send + Sync>,
@@ -112,12 +112,13 @@ impl Follower {
                         let waiting = actions.extract_if(.., |action| Reconciler::may_delay(action, &state));
                         ending.extend(waiting.map(|action| (at, action)));
                         self.send(actions).await;
-                        // Restore first, because a session that sees its move adopts the restored connections.
-                        let restored = self.takeover.handle_events(&change.events);
-                        self.hub.dispatch_change(&change);
-                        for (room, participant) in restored {
-                            self.sessions.continue_encoder(room, participant);
+                        // Start the standby's sessions first, because they need their moves and the replays.
+                        for (room, participant, replaced) in self.takeover.handle_events(&change.events) {
+                            let former = before.rooms.get(room).and_then(|room| room.participants.with_sid(&participant.sid));
+                            let former = (former.unwrap_or(participant).home, replaced);
+                            self.sessions.adopt_as_standby(room, participant, former);
                         }
+                        self.hub.dispatch_change(&change);
                     }
                     Err(FeedError::Lagged(lagged)) => {
                         warn!(after = lagged.after.0, "the feed had a gap; restarting from the newest state");

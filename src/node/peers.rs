@@ -174,6 +174,11 @@ pub fn command(
             };
             return targets.iter().filter_map(correct).collect();
         }
+        Command::PauseNegotiation => engine::Command::PauseNegotiation { peer: receiving },
+        Command::Withhold(target, what) => engine::Command::Withhold {
+            peer: of(target),
+            what,
+        },
         Command::SetCandidateProtocol(protocol) => {
             let peers = [Target::Publisher, Target::Subscriber].map(of);
             return peers

@@ -3,7 +3,7 @@
 //! A join runs before the WebSocket is accepted, so a refused client gets an HTTP error. If a
 //! client resumes a session from another node, the task starts a takeover ([`crate::takeover`]).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use flotilla_control::backlog::Backlog;
@@ -56,6 +56,8 @@ pub struct Sessions {
     pub executor: Executor,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
+    /// The runtime for clients, once it has started. A standby starts its sessions there.
+    pub runtime: OnceLock<tokio::runtime::Handle>,
     writes: WriteRates,
     /// Rate limiter for Raft log writes, shared by all server API calls.
     api_budget: Mutex<WriteBudget>,
@@ -90,6 +92,7 @@ impl Sessions {
             shards,
             takeover,
             audience,
+            runtime: OnceLock::new(),
             metrics,
             writes,
             backlog: Mutex::new(Backlog::new(Instant::now(), writes.commit_delay)),
@@ -129,7 +132,7 @@ impl Sessions {
         let client = flotilla_signal::connect::client(&connect.parameters);
         let started = Instant::now();
         self.audience.handle_rejoin(&connect);
-        let former = self.register_rejoin(&connect, &inbox);
+        let former = self.register_rejoin(&connect, &inbox).await;
         let is_registered = former.is_some();
         let joining = Joining {
             config: self.config.clone(),

@@ -10,14 +10,16 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use flotilla_media::command::{Command, PeerRole};
-use flotilla_media::peer::snapshot::ParsedSnapshot;
+use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
 
+use flotilla_model::routing::is_subscribed;
 use flotilla_raft::Group;
 use flotilla_signal::media::Target;
 use flotilla_signal::quirks::quirks;
+use flotilla_signal::session::RestoredTracks;
 
 use crate::hub::Hub;
 use crate::peers::SessionKey;
@@ -26,14 +28,14 @@ use crate::shard::{ShardHandle, Shards};
 pub(crate) mod checkpoint;
 mod cipher;
 pub(crate) mod claim;
-mod enforce;
+
 pub mod history;
 pub(crate) mod proxy;
-mod standby;
+pub(crate) mod standby;
 pub mod store;
 
 use cipher::SnapshotCipher;
-use enforce::{Enforcers, RestoredMedia};
+
 use history::History;
 use store::Store;
 
@@ -48,7 +50,7 @@ pub struct Takeover {
     group: Group,
     hub: Hub,
     cipher: SnapshotCipher,
-    enforcers: Enforcers,
+
     /// The takeover state of each participant.
     pub store: Store,
     /// Unset until the shards start, which is after the cluster port opens.
@@ -73,7 +75,7 @@ impl Takeover {
             group,
             hub,
             cipher: SnapshotCipher::new(secrets),
-            enforcers: Enforcers::default(),
+
             store: Store::new(node),
             shards: OnceLock::new(),
             history,
@@ -109,26 +111,36 @@ impl SessionRef {
     }
 
     /// Restores peer connections in their existing ICE sessions, and publishes the
-    /// participant's tracks again.
+    /// participant's tracks again. Returns `None` if there is no connection, or the participant has moved on.
     async fn restore(
         &self,
-        participant: &Participant,
+        state: &State,
         proxy: Option<NodeId>,
-        connections: Vec<(Target, ParsedSnapshot)>,
-    ) -> RestoredMedia {
-        let mut media = RestoredMedia::new(participant);
+        connections: Vec<(Target, ConnectionSnapshot)>,
+    ) -> Option<RestoredTracks> {
+        let room = state
+            .rooms
+            .get(&self.room)
+            .filter(|_| !connections.is_empty())?;
+        // A later epoch has its own range of DTLS record numbers.
+        let participant = self
+            .participant(state)
+            .filter(|one| one.epoch == self.epoch)?;
+        let mut tracks = RestoredTracks::default();
         let client = &participant.client;
         let single = client.single_peer_connection;
-        for (target, mut snapshot) in connections {
+        for (target, snapshot) in connections {
+            let Some(mut snapshot) = snapshot.parse() else {
+                continue;
+            };
             snapshot
                 .transport
                 .select_record_range(participant.presence.moves, participant.client.is_firefox());
             let peer = self.key.peer(target);
-            media.subscribed.extend(
-                snapshot
-                    .subscribed_tracks()
-                    .map(|track| (peer, track.clone())),
-            );
+            tracks.subscribed.extend(snapshot.retain_tracks(|sid| {
+                room.track(sid)
+                    .is_some_and(|(publisher, track)| is_subscribed(participant, publisher, track))
+            }));
             let restore = Command::RestorePeer {
                 peer,
                 role: match target {
@@ -150,7 +162,8 @@ impl SessionRef {
                 epoch: participant.epoch,
             };
             self.shard.command(publish).await;
+            tracks.published.push(track.sid.clone());
         }
-        media
+        Some(tracks)
     }
 }

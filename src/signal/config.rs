@@ -197,6 +197,8 @@ pub struct SessionConfig {
     pub own_stun_url: Option<String>,
     /// Whether video may pause for a client that has not set `subscriber_allow_pause`.
     pub allow_pause: bool,
+    /// Whether Safari and the other WebKit browsers get a standby candidate.
+    pub has_safari_standby_candidate: bool,
     /// Whether this node offers ICE-TCP candidates.
     pub has_ice_tcp: bool,
     /// Conditions for a fallback from UDP.
@@ -267,6 +269,7 @@ impl SessionConfig {
             ice_servers: Vec::new(),
             own_stun_url: None,
             allow_pause: true,
+            has_safari_standby_candidate: false,
             has_ice_tcp: true,
             fallback: FallbackConfig {
                 on_failure: true,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_model::id::{Epoch, TrackSid};
 pub use flotilla_model::media::{
-    CandidateProtocol, Channel, ConnectionQuality, PathEvent, Quirks, Settings,
+    CandidateProtocol, Channel, ConnectionQuality, PathEvent, Quirks, Settings, Withheld,
 };
 use flotilla_model::track::{Quality, Track, TrackCodec};
 use flotilla_model::unit::Size;
@@ -77,6 +77,10 @@ pub enum Command {
     SetCandidateProtocol(CandidateProtocol),
     /// Passes on the first `SyncState` after a takeover, if it arrives after [`Command::CreatePeers`].
     CorrectPeers(Box<Restore>),
+    /// Stops offers until the client resumes.
+    PauseNegotiation,
+    /// Makes a peer connection appear broken to the client, until [`Command::RestartIce`].
+    Withhold(Target, Withheld),
     /// Suspends the peer connections while another node may be serving the client. The media engine
     /// then sends nothing and accepts no data messages.
     SetSuspended {

@@ -45,6 +45,13 @@ pub fn ignores_close_frame(client: &ClientInfo) -> bool {
     matches!(client.sdk(), Sdk::Android | Sdk::Swift)
 }
 
+/// Whether a client runs in Safari, or in another browser that is neither Chromium nor Firefox. All browsers on iOS do.
+pub(crate) fn is_webkit(client: &Client) -> bool {
+    let is_other = client.is_firefox() || client.browser.to_ascii_lowercase().contains("chrom");
+    matches!(Sdk::try_from(client.sdk), Ok(Sdk::Js | Sdk::UnityWeb))
+        && (!is_other || client.os.eq_ignore_ascii_case("ios"))
+}
+
 /// Whether a client synchronises the tracks that share a stream id. Firefox does not.
 pub(crate) fn can_sync_streams(client: &Client) -> bool {
     !client.browser.to_ascii_lowercase().contains("firefox")
@@ -77,14 +84,14 @@ pub fn quirks(client: &Client, device: &str, is_recorder: bool) -> Quirks {
     let is_android = os == "android";
     let has_weak_h264 = NO_H264.contains(&device.to_ascii_lowercase().as_str());
     let is_encoder = client.uses_http.is_some() && client.can_be_taken_over();
-    let is_desktop = !is_android && os != "ios" && !browser.contains("mobile");
+
     let standby_candidate = match Sdk::try_from(client.sdk) {
         _ if is_encoder => Some(CandidateDelivery::Description),
-        _ if client.protocol < 6 || !is_desktop => None,
-        Ok(Sdk::Python | Sdk::Node) => Some(CandidateDelivery::Trickle),
-        Ok(Sdk::Js) if browser.contains("chrom") => Some(CandidateDelivery::Trickle),
-        Ok(Sdk::Js) if is_firefox => Some(CandidateDelivery::Description),
-        _ => None,
+        _ if client.protocol < 6 => None,
+        // Their ICE agents are not known to follow a nomination.
+        Err(_) | Ok(Sdk::Unknown | Sdk::Esp32) => None,
+        _ if is_firefox => Some(CandidateDelivery::Description),
+        _ => Some(CandidateDelivery::Trickle),
     };
     Quirks {
         no_red: is_firefox || is_safari,
@@ -165,17 +172,19 @@ mod tests {
     }
 
     #[test]
-    fn only_tested_clients_get_a_standby_candidate() {
+    fn every_sdk_on_libwebrtc_or_pion_gets_a_standby_candidate_except_in_webkit() {
         use CandidateDelivery::{Description, Trickle};
         for (sdk, os, browser, expected) in [
             (Sdk::Python, "", "", Some(Trickle)),
             (Sdk::Js, "Linux", "Chrome", Some(Trickle)),
             (Sdk::Js, "", "Firefox", Some(Description)),
-            (Sdk::Js, "Android", "Chrome", None),
+            (Sdk::Js, "Android", "Chrome", Some(Trickle)),
             (Sdk::Js, "iOS", "Chrome", None),
             (Sdk::Js, "", "Safari", None),
-            (Sdk::Go, "", "", None),
-            (Sdk::Swift, "", "", None),
+            (Sdk::Go, "", "", Some(Trickle)),
+            (Sdk::Swift, "iOS", "", Some(Trickle)),
+            (Sdk::ReactNative, "ios", "", Some(Trickle)),
+            (Sdk::Esp32, "", "", None),
             (Sdk::Unknown, "", "Chrome", None),
         ] {
             let client = Client {
@@ -186,7 +195,9 @@ mod tests {
                 ..Client::default()
             };
             assert_eq!(
-                quirks(&client, "", false).standby_candidate,
+                quirks(&client, "", false)
+                    .standby_candidate
+                    .filter(|_| !is_webkit(&client)),
                 expected,
                 "{client:?}"
             );

@@ -174,7 +174,7 @@ pub enum Input<'a> {
     /// The current signal connection closed. Not sent for a connection that a resume replaced.
     SignalClosed,
     /// Like [`Self::SignalClosed`], but the [forwarder](Session::forwarder) has failed. The client may
-    /// notice that much later, so the session waits as long as a standby does.
+    /// never notice that, so the session continues while ICE works.
     ForwarderLost,
     /// The node is draining. The client is asked to resume, which moves it to another node. The
     /// session runs until that node takes it over.
@@ -418,9 +418,13 @@ impl Session {
             Input::Timeout => self.handle_timeout(now),
             Input::Event { change, room } => self.handle_event(now, change, room),
             Input::SignalClosed => self.handle_signal_closed(now),
-            Input::ForwarderLost => {
-                self.handle_signal_closed(now + crate::data::Cache::TAKEOVER_AGE_MAX)
-            }
+            Input::ForwarderLost => match &mut self.phase {
+                Phase::Live(live) => {
+                    live.run_socketless(&mut self.core);
+                    Flow::Stay
+                }
+                _ => self.handle_signal_closed(now),
+            },
             Input::Drain => self.handle_drain(now),
             Input::LeaseExpired => {
                 self.core.lease_expired = true;

@@ -73,6 +73,16 @@ impl Engine {
                     self.advance(now, id);
                 }
             }
+            Command::PauseNegotiation { peer } => {
+                if let Some(peer) = self.peers.get_mut(&peer) {
+                    peer.negotiation.pause();
+                }
+            }
+            Command::Withhold { peer, what } => {
+                if let Some(peer) = self.peers.get_mut(&peer) {
+                    peer.withheld = Some(what);
+                }
+            }
             Command::SetSuspended {
                 peer: id,
                 suspended,
@@ -141,7 +151,7 @@ impl Engine {
     }
 
     pub(super) fn create_peer(&mut self, now: Instant, id: PeerId, params: PeerParams) {
-        let Some(params) = self.resume_restored(now, id, params) else {
+        let Some(params) = self.adopt_peer(now, id, params) else {
             return;
         };
         if self.peers.contains_key(&id) {
@@ -266,6 +276,7 @@ impl Engine {
             return;
         };
         peer.transport.restart_ice_timeout(now);
+        peer.withheld = None;
         if peer.role == PeerRole::Subscriber {
             // Generate new ICE credentials. The first offer after a takeover needs none, because
             // the client has not seen this node's credentials yet.
@@ -303,7 +314,7 @@ impl Engine {
         if self
             .peers
             .get(&id)
-            .is_some_and(|peer| peer.is_awaiting_resume)
+            .is_some_and(|peer| peer.transport.awaits_channels())
         {
             // Request key frames now, because the connection restored by the takeover is already
             // established.

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use flotilla_model::media::Withheld;
 use flotilla_model::rate::RateLimiter;
 use rand::Rng;
 
@@ -120,9 +121,7 @@ pub(crate) struct Peer {
     addresses: Vec<Path>,
     /// Whether the connection was taken over from another node.
     pub(crate) is_restored: bool,
-    /// Whether the connection was taken over and the client has not resumed its signalling session
-    /// yet.
-    pub(crate) is_awaiting_resume: bool,
+    pub(crate) withheld: Option<Withheld>,
     /// Whether sending is suspended because another node may have taken over the client.
     pub(crate) suspended: bool,
     /// Bitmask of the payload types that carry video to this peer.
@@ -178,7 +177,7 @@ impl Peer {
             negotiation: Box::new(negotiation),
             addresses: Vec::new(),
             is_restored,
-            is_awaiting_resume: false,
+            withheld: None,
             suspended: false,
             video_types: 0,
 
@@ -231,7 +230,7 @@ impl Peer {
             negotiation: Box::new(negotiation),
             addresses: Vec::new(),
             is_restored: true,
-            is_awaiting_resume: true,
+            withheld: None,
             suspended: false,
             video_types: 0,
 

@@ -51,7 +51,7 @@ impl<'a> SrtpWriter<'a> {
     #[inline]
     fn new(peer: &'a mut Peer, transmits: &'a mut TransmitQueue) -> Option<Self> {
         let to = peer.transport.destination()?;
-        if peer.suspended {
+        if peer.suspended || peer.withheld == Some(flotilla_model::media::Withheld::AllPackets) {
             return None;
         }
         Some(SrtpWriter {

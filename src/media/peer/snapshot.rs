@@ -11,6 +11,7 @@ pub(crate) mod transport;
 #[cfg(test)]
 mod tests;
 
+use flotilla_model::id::TrackSid;
 use minicbor::{Decode, Decoder, Encode};
 
 use crate::discard::Discard;
@@ -57,9 +58,14 @@ pub struct ParsedSnapshot {
 }
 
 impl ParsedSnapshot {
-    /// Returns the tracks that the connection sends to its client.
-    pub fn subscribed_tracks(&self) -> impl Iterator<Item = &flotilla_model::id::TrackSid> {
-        self.path.streams.iter().map(|stream| &stream.track)
+    /// Drops the outgoing streams whose track is not allowed. Returns the tracks of the others.
+    pub fn retain_tracks(&mut self, is_allowed: impl Fn(&TrackSid) -> bool) -> Vec<TrackSid> {
+        self.path.streams.retain(|stream| is_allowed(&stream.track));
+        self.path
+            .streams
+            .iter()
+            .map(|stream| stream.track.clone())
+            .collect()
     }
 }
 

@@ -320,6 +320,12 @@ impl Transport {
         );
     }
 
+    /// Whether the transport was restored, and [`Self::restore_channels`] is still to come.
+    #[must_use]
+    pub const fn awaits_channels(&self) -> bool {
+        self.awaits_channels
+    }
+
     /// Returns a snapshot for takeover by another node, or `None` before DTLS is connected.
     #[must_use]
     pub fn export(&self) -> Option<TransportSnapshot> {

@@ -343,6 +343,14 @@ async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError
         let Connect { claims, parameters } = connect;
         Admission::Resumed(inbox, Box::new(Resuming { claims, parameters }))
     };
+    if find().is_none() {
+        // A standby starts its sessions just before the hub learns of their moves.
+        shared
+            .sessions
+            .hub
+            .reach(shared.group.state().revision)
+            .await;
+    }
     if let Some(inbox) = find() {
         return Ok(resumed(inbox, connect));
     }

@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 
 use crate::hub::Hub;
 use crate::proposal::new_request;
-use crate::takeover::Takeover;
+
 use crate::telemetry::Metrics;
 
 /// Interval between scans for orphaned participants.
@@ -26,14 +26,7 @@ const LEAVES_MAX: usize = 256;
 
 /// Removes local participants that have had no session for `timeout`. Runs until the task is
 /// dropped.
-pub async fn watch(
-    node: NodeId,
-    group: Group,
-    hub: Hub,
-    takeover: Arc<Takeover>,
-    timeout: Duration,
-    metrics: Arc<Metrics>,
-) {
+pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metrics: Arc<Metrics>) {
     let mut orphans = Orphans::new(node, timeout);
     let mut interval = aligned_interval(TICK_INTERVAL);
     let mut seen = None;
@@ -51,7 +44,7 @@ pub async fn watch(
         });
         let count = i64::try_from(orphans.count()).unwrap_or(i64::MAX);
         metrics.orphans.set(count);
-        due.retain(|orphan| !takeover.expects_resume(&orphan.sid));
+
         if due.is_empty() {
             continue;
         }

@@ -69,6 +69,7 @@ impl Api<'_> {
         });
         let router = api::router(shared);
         early.set(router.clone());
+        sessions.runtime.get_or_init(|| clients.handle().clone());
         self.forwarding
             .serve(router.clone(), clients.handle().clone());
         let acceptor = Arc::new(Acceptor {

@@ -294,14 +294,7 @@ impl Region {
         plan.colocate_up_to = config.services.colocate_up_to;
         tasks.spawn(infallible(rebalance::watch(plan, group(), hub())));
         let timeout = sessions.config.resume_timeout;
-        let orphans = orphans::watch(
-            id,
-            group(),
-            hub(),
-            sessions.takeover.clone(),
-            timeout,
-            start.metrics.clone(),
-        );
+        let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
         tasks.spawn(infallible(orphans));
         tasks.spawn(infallible(sessions.audience.clone().leave_vacant_rooms()));
     }
@@ -472,6 +465,7 @@ fn session_config(start: &Start, member: &Member) -> SessionConfig {
             .map(|address| format!("stun:{address}")),
         allow_pause: config.connectivity.congestion_control.allow_pause,
         fallback: config.connectivity.fallback,
+        has_safari_standby_candidate: config.has_safari_standby_candidate,
         has_ice_tcp: start.addresses.ice_tcp_port.is_some(),
         limits: SessionLimits {
             signal_message_bytes_max: unlimited(limit.signal_message_size_limit),

@@ -10,7 +10,7 @@ use flotilla_media::command::Command;
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
-use flotilla_model::id::{Epoch, Identity, RoomName, UnixMillis};
+use flotilla_model::id::{Epoch, Identity, NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
 
 use flotilla_signal::connect::{Connect, JoinParameters};
@@ -18,6 +18,7 @@ use flotilla_signal::media::{self, Channel, Target};
 use flotilla_signal::quirks::quirks;
 use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, may_rejoin};
 use flotilla_signal::token::Claims;
+use tokio::sync::oneshot;
 use tracing::info;
 
 use super::task::{PendingClaim, Task};
@@ -100,18 +101,37 @@ impl Sessions {
 
     /// Handles a full reconnect of a participant whose home has failed. Registers the new session
     /// under the participant's existing sid, and returns its record.
-    pub(super) fn register_rejoin(
+    pub(super) async fn register_rejoin(
         &self,
         connect: &Connect,
         inbox: &Inbox,
     ) -> Option<Arc<Participant>> {
         let state = self.group.state();
         let (room, former) = participant_of(&state, connect)?;
-        let is_taken = self.has_lost_its_home(former)
-            && may_rejoin(&connect.claims, former)
+        if !self.has_lost_its_home(former)
+            || !may_rejoin(&connect.claims, former)
+            || connect.claims.check_revocation(&state).is_err()
+        {
+            return None;
+        }
+        // The standby's session for the previous client has the sid, and must end first.
+        let (done, released) = oneshot::channel();
+        if former.home == self.config.node
             && self
                 .hub
-                .register_adopting(room, &former.sid, &former.identity, inbox);
+                .release(
+                    room,
+                    &former.sid,
+                    Epoch(former.epoch.0.saturating_add(1)),
+                    done,
+                )
+                .is_some()
+        {
+            let _ = tokio::time::timeout(HANDOVER_TIMEOUT, released).await;
+        }
+        let is_taken = self
+            .hub
+            .register_adopting(room, &former.sid, &former.identity, inbox);
         is_taken.then(|| {
             info!(%room, identity = former.identity.as_str(), participant = %former.sid, "a client that joins again keeps its sid");
             former.clone() })
@@ -143,12 +163,10 @@ impl Sessions {
             return None;
         }
         // The inbox gets only later events, and the log may have moved the participant since the lookup.
-        let current = self.find_here(&connect).filter(|one| one.sid == sid);
-        if current.is_none() && participant.has_signalling() {
+        let Some(participant) = self.find_here(&connect).filter(|one| one.sid == sid) else {
             self.hub.unregister(&room, &sid, &inbox);
             return None;
-        }
-        let participant = current.unwrap_or(participant);
+        };
         let client = participant.client.clone();
         let former = participant.home;
         let former_epoch = participant.epoch;
@@ -158,14 +176,10 @@ impl Sessions {
             None
         };
         let now = Instant::now();
-        let link = if participant.has_signalling() {
-            Link::upgrading(now)
-        } else {
-            Link::Http(Default::default())
-        };
+
         let session = Session::adopt(now, self.adopting(connect, participant));
         info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
-        let mut task = Task::new(self, session, &client, inbox.clone(), link);
+        let mut task = Task::new(self, session, &client, inbox.clone(), Link::upgrading(now));
         task.shard = self.shards.assign(task.session.room(), shard);
 
         task.former = (former, former_epoch);
@@ -173,20 +187,41 @@ impl Sessions {
         Some(inbox)
     }
 
-    /// Starts the session of a restored participant if it is an encoder, which cannot resume.
-    pub fn continue_encoder(self: &Arc<Self>, room: &RoomName, participant: &Arc<Participant>) {
-        if !participant.has_signalling() {
-            // The claims grant nothing. The participant's record has its permissions.
-            let mut claims = Claims::default();
-            claims.video.get_or_insert_default().room = room.to_string();
-            self.adopt(
-                Connect {
-                    claims,
-                    parameters: JoinParameters::default(),
-                },
-                participant.clone(),
-            );
+    /// Starts a session without a signal connection, for a participant whose connections this node can restore.
+    /// `former` is its previous home and epoch. Does nothing if its client is already resuming here.
+    pub fn adopt_as_standby(
+        self: &Arc<Self>,
+        room: &RoomName,
+        participant: &Arc<Participant>,
+        former: (NodeId, Epoch),
+    ) {
+        let (inbox, receiver) = Inbox::new();
+        if !self
+            .hub
+            .register_adopting(room, &participant.sid, &participant.identity, &inbox)
+        {
+            return;
         }
+        let mut claims = Claims::default();
+        claims.video.get_or_insert_default().room = room.to_string();
+        let connect = Connect {
+            claims,
+            parameters: JoinParameters::default(),
+        };
+        let session = Session::adopt_as_standby(
+            Instant::now(),
+            self.adopting(connect, participant.clone()),
+            former.1,
+        );
+        let link = if participant.has_signalling() {
+            Link::Closed { last: 0 }
+        } else {
+            Link::Http(Default::default())
+        };
+        let mut task = Task::new(self, session, &participant.client, inbox, link);
+        task.former = former;
+        let _context = self.runtime.get().map(tokio::runtime::Handle::enter);
+        task.spawn(receiver);
     }
 
     /// Continues the session of a viewer that has no session on this node. Returns its inbox, or
@@ -260,21 +295,31 @@ impl Task {
     /// Starts the takeover claim, which collects the session's state from the other nodes.
     pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> PendingClaim {
         self.adopted = Some(epoch);
-        let restored = self.node.takeover.adopt_restored(self.session.sid()).await;
-        self.key = restored.unwrap_or(self.key);
+        let takeover = self.node.takeover.clone();
+        let reservation = takeover.store.take_reservation(self.session.sid(), epoch);
+        self.key = reservation.as_ref().map_or(self.key, |one| one.key);
         self.attach().await;
+        let session = self.session_ref(epoch);
+        let restored = match reservation.zip(replaced) {
+            Some((reservation, replaced)) => {
+                takeover
+                    .restore_as_standby(&session, reservation, replaced)
+                    .await
+            }
+            None => None,
+        };
         let (previous_home, previous_epoch) = self.former;
         let claim = Claim {
-            session: self.session_ref(epoch),
+            session,
             previous_home,
             moved: Move {
                 epoch,
                 previous: previous_epoch,
                 replaced,
             },
-            is_restored: restored.is_some(),
+            restored,
         };
-        Box::pin(self.node.takeover.clone().claim_session(claim))
+        Box::pin(takeover.claim_session(claim))
     }
 
     /// Records the first media packet after a takeover, in either direction.

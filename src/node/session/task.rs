@@ -619,9 +619,7 @@ impl Task {
         self.attach().await;
         self.meter.handle_command(&command);
         let creates_peers = matches!(command, signal_media::Command::CreatePeers { .. });
-        if creates_peers {
-            self.node.takeover.stop_enforcing(self.key).await;
-        }
+
         let may_be_lost = matches!(
             command,
             signal_media::Command::SendData {

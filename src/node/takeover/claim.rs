@@ -13,7 +13,7 @@ use flotilla_control::takeover::{CheckpointInfo, Mode};
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 
-use flotilla_signal::session::Claimed;
+use flotilla_signal::session::{Claimed, RestoredTracks};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::oneshot;
@@ -36,8 +36,8 @@ pub(crate) struct Claim {
     /// The participant's home when the resume arrived.
     pub(crate) previous_home: NodeId,
     pub(crate) moved: Move,
-    /// Whether the session has adopted connections that this node restored as the standby.
-    pub(crate) is_restored: bool,
+    /// Set if this node has restored the connections as the standby.
+    pub(crate) restored: Option<RestoredTracks>,
 }
 
 impl Reply for ClaimReply {
@@ -67,7 +67,9 @@ impl Takeover {
         } = &claim.session;
         let sources = self.sources(&claim);
         let mut claimant = Claimant::new(started, claim.moved, &self.group.state(), sources);
-        if claim.is_restored {
+        let mut restored = claim.restored;
+        let mut proxied = Vec::new();
+        if restored.is_some() {
             claimant.set_restored(Mode::Standby);
         }
         let mut requests: FuturesUnordered<_> = claimant
@@ -87,7 +89,21 @@ impl Takeover {
             let has_offer = reply.as_ref().is_some_and(|reply| reply.proxy.is_some());
             match claimant.handle_reply(node, reply, &self.local_reply(room, sid)) {
                 Some(reply) => {
-                    if self.accept_proxy_offer(&claim.session, node, reply).await {
+                    let connections = reply
+                        .proxy
+                        .as_ref()
+                        .map(|offer| self.open_offer(sid, offer))
+                        .unwrap_or_default();
+                    proxied = connections
+                        .iter()
+                        .flat_map(|(_, one)| one.transport.delivered())
+                        .cloned()
+                        .collect();
+                    restored = claim
+                        .session
+                        .restore(&self.group.state(), Some(node), connections)
+                        .await;
+                    if restored.is_some() {
                         claimant.set_restored(Mode::Proxied);
                     }
                 }
@@ -135,9 +151,10 @@ impl Takeover {
                 .iter()
                 .flat_map(|one| one.delivered())
                 .cloned()
+                .chain(proxied)
                 .collect(),
             has_checkpoint: receiving.is_some() && transports.descriptions.is_some(),
-            restored: matches!(mode, Mode::Standby | Mode::Proxied).then(Default::default),
+            restored,
         };
 
         self.history.adopted(sid, *epoch, mode);
@@ -187,32 +204,6 @@ impl Takeover {
             batch: Vec::new(),
         };
         (node, self.hub.mesh().claim(node, request, timeout).await)
-    }
-
-    /// Accepts an offer from the previous home, `proxy`, to forward the client's packets, and
-    /// restores the peer connections here. Returns false if the offer cannot be decoded.
-    async fn accept_proxy_offer(
-        &self,
-        session: &SessionRef,
-        proxy: NodeId,
-        reply: &ClaimReply,
-    ) -> bool {
-        let snapshots: Vec<_> = reply
-            .proxy
-            .iter()
-            .flat_map(|offer| self.open_offer(&session.sid, offer))
-            .collect();
-        if snapshots.is_empty() {
-            return false;
-        }
-        let state = self.group.state();
-        if let Some(participant) = session.participant(&state)
-            && participant.home == self.node
-        {
-            let media = session.restore(participant, Some(proxy), snapshots).await;
-            self.start_enforcing(session.clone(), media);
-        }
-        true
     }
 
     /// Passes another region's claim to the nodes that could continue the streams of `epoch`. No
@@ -283,13 +274,7 @@ impl Claims for Takeover {
         let new_home = NodeId(request.new_home);
         let epoch = Epoch(request.epoch);
         self.store.put_claim(Instant::now(), &sid, new_home, epoch);
-        let restored = self
-            .store
-            .restored(&sid)
-            .filter(|restored| restored.session.epoch < epoch);
-        if let Some(restored) = &restored {
-            self.close_restored(restored, Some(new_home)).await;
-        }
+
         let served = self.release(&room, &sid, epoch).await;
         let mut proxy = self.store.take_offer(Instant::now(), &sid, new_home);
         if let Some(offer) = &proxy
@@ -299,7 +284,7 @@ impl Claims for Takeover {
             proxy = None;
         }
         ClaimReply {
-            served: served || restored.is_some(),
+            served,
             proxy,
             ..self.local_reply(&room, &sid)
         }

@@ -7,7 +7,7 @@
 
 use std::time::Instant;
 
-use flotilla_media::peer::snapshot::{ConnectionSnapshot, ParsedSnapshot};
+use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::id::{NodeId, ParticipantSid};
 use flotilla_model::routing::shard_of;
 use flotilla_signal::media::Target;
@@ -82,21 +82,18 @@ impl Takeover {
         self.store.put_offer(Instant::now(), sid, new_home, offer);
     }
 
-    /// Decrypts and parses the connection snapshots that the previous home sent in its
+    /// Decrypts the connection snapshots that the previous home sent in its
     /// `ProxyOffer`.
     pub(super) fn open_offer(
         &self,
         sid: &ParticipantSid,
         offer: &proto::ProxyOffer,
-    ) -> Vec<(Target, ParsedSnapshot)> {
+    ) -> Vec<(Target, ConnectionSnapshot)> {
         let sealed = TARGETS
             .into_iter()
             .zip([&offer.publisher, &offer.subscriber]);
         sealed
-            .filter_map(|(target, sealed)| {
-                let snapshot: ConnectionSnapshot = self.cipher.open(sid, sealed)?;
-                Some((target, snapshot.parse()?))
-            })
+            .filter_map(|(target, sealed)| Some((target, self.cipher.open(sid, sealed)?)))
             .collect()
     }
 }

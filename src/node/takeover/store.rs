@@ -14,7 +14,7 @@ use flotilla_model::participant::Participant;
 use flotilla_signal::media::Target;
 
 use super::checkpoint::Credits;
-use super::standby::{Reservation, Restored};
+use super::standby::Reservation;
 use crate::mesh::proto;
 
 #[cfg(test)]
@@ -31,7 +31,7 @@ const DESCRIPTIONS_BYTES_MAX: usize = 512 * 1024;
 /// than a takeover, and longer than this node's Raft replication lag.
 const RETENTION: Duration = Duration::from_secs(10);
 
-/// Stores each participant's takeover state, such as checkpoints and restored connections.
+/// Stores each participant's takeover state, such as checkpoints and proxy offers.
 pub struct Store {
     node: NodeId,
     /// Each participant's takeover state, shared by many tasks. The lock is never held across an
@@ -52,8 +52,6 @@ struct Entry {
     credits: [Option<Box<Credits>>; 2],
     /// Set while a shard keeps the client's path to this node open.
     reservation: Option<Reservation>,
-    /// Restored connections whose client has not resumed yet.
-    awaiting_resume: Option<Arc<Restored>>,
 }
 
 /// A request to forward a client's packets to its new home. The forwarding may already have
@@ -173,7 +171,8 @@ impl Store {
             };
             match change {
                 RoomEvent::ParticipantMoved { participant, .. } => {
-                    if let Some(entry) = self.lock().get_mut(&participant.sid)
+                    if participant.home != self.node
+                        && let Some(entry) = self.lock().get_mut(&participant.sid)
                         && entry
                             .checkpoint
                             .as_ref()
@@ -255,7 +254,6 @@ impl Store {
                 || is_needed
                 || entry.claim.is_some()
                 || entry.proxy.is_some()
-                || entry.awaiting_resume.is_some()
         });
     }
 
@@ -305,32 +303,19 @@ impl Store {
         entry.proxy.take_if(|_| is_target)?.offer
     }
 
-    /// Registers connections that are about to be restored. Returns false if another node has
-    /// claimed the participant with a later epoch. That claim counts even before this node applies
-    /// the move.
-    pub(super) fn put_restored(&self, restored: Arc<Restored>) -> bool {
+    /// Removes the reservation for a restore at `epoch`. Returns `None` if another node has claimed the
+    /// participant with a later epoch. That claim counts even before this node applies the move.
+    pub(crate) fn take_reservation(
+        &self,
+        sid: &ParticipantSid,
+        epoch: Epoch,
+    ) -> Option<Reservation> {
         let mut entries = self.lock();
-        let entry = entries.entry(restored.session.sid.clone()).or_default();
-        let is_allowed = entry
-            .claim
-            .is_none_or(|(epoch, _)| epoch <= restored.session.epoch);
-        if is_allowed {
-            entry.awaiting_resume = Some(restored);
-        }
-        is_allowed
-    }
-
-    /// Returns the restored connections of a client that has not resumed.
-    pub(super) fn restored(&self, sid: &ParticipantSid) -> Option<Arc<Restored>> {
-        self.lock().get(sid)?.awaiting_resume.clone()
-    }
-
-    pub(super) fn remove_restored(&self, restored: &Arc<Restored>) {
-        if let Some(entry) = self.lock().get_mut(&restored.session.sid) {
-            entry
-                .awaiting_resume
-                .take_if(|known| Arc::ptr_eq(known, restored));
-        }
+        let entry = entries.get_mut(sid)?;
+        entry
+            .reservation
+            .take()
+            .filter(|_| entry.claim.is_none_or(|(claimed, _)| claimed <= epoch))
     }
 }
 

@@ -55,8 +55,8 @@ impl Cache {
     /// How long data messages stay cached for joining participants. A participant whose join takes
     /// longer than this can miss messages.
     pub const JOIN_AGE_MAX: Duration = Duration::from_secs(10);
-    /// How long data messages stay cached for participants that move to another node. That is
-    /// the longest time that a standby waits for a resume. Some SDKs resume only when a load
+    /// How long data messages stay cached for participants that move to another node. Without
+    /// a standby, the replay waits for the resume. Some SDKs resume only when a load
     /// balancer ends their old connection, commonly 60 s after their ping timeout.
     pub const TAKEOVER_AGE_MAX: Duration = Duration::from_secs(90);
 

@@ -17,7 +17,7 @@ use super::{Close, CommitError, Discards, Output, SessionKind};
 use crate::config::{EnabledCodec, SessionConfig};
 use crate::id_source::IdSource;
 use crate::media::{self, Quirks};
-use crate::quirks::{quirks, resumes_on_close};
+use crate::quirks::{is_webkit, quirks, resumes_on_close};
 use crate::roster::Infos;
 use crate::token::Claims;
 
@@ -147,6 +147,9 @@ impl Core {
             .as_ref()
             .is_some_and(|video| video.recorder);
         self.quirks = quirks(client, device, is_recorder);
+        if is_webkit(client) && !self.config.has_safari_standby_candidate {
+            self.quirks.standby_candidate = None;
+        }
         self.resumes_on_close = resumes_on_close(client);
     }
 

@@ -20,8 +20,8 @@ use super::live::Live;
 use super::update::{send_speakers, speaker};
 use crate::roster::{List, View};
 
-/// How long a departure is kept, in milliseconds. It exceeds the ping and resume timeouts together.
-const AGE_MS_MAX: u64 = 120_000;
+/// How long a departure is kept, in milliseconds. It exceeds the longest time without a signal connection.
+const AGE_MS_MAX: u64 = 200_000;
 /// Maximum departures kept for all rooms together. A full queue drops the oldest.
 const KEPT_MAX: usize = 16_384;
 /// Maximum departures repeated after one resume.

@@ -192,6 +192,8 @@ impl Session {
     /// Disconnects the client on shutdown, so that it reconnects through another node.
     pub(super) fn handle_shutdown(&mut self) -> Flow {
         match &self.phase {
+            // The client cannot be told, and resumes on another node when its media fails.
+            Phase::Live(live) if live.socketless.is_some() => Flow::End(LeaveReason::Unknown),
             Phase::Live(_) => force_reconnect(&mut self.core, LeaveReason::ServerShutdown),
             Phase::Joining(_) => {
                 let refusal = HttpError::unavailable("server is shutting down");
@@ -261,7 +263,7 @@ impl Live {
     /// usual. The request is delayed if the client has just resumed.
     pub(super) fn drain(&mut self, core: &mut Core, now: Instant) {
         if !core.connected {
-            return;
+            return self.prompt_resume_soon(core);
         }
         let settled = self.resumed_at.map(|at| at + RESUME_SETTLE);
         self.drain_at = settled.filter(|settled| *settled > now);

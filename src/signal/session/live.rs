@@ -25,6 +25,7 @@ use super::resource::Resource;
 use super::stream_state::StreamStates;
 use super::subscribe::Subscribed;
 use super::takeover::reorder::ReorderBuffer;
+use super::takeover::socketless::Socketless;
 use super::takeover::sync::Unsynced;
 use super::update::LastSent;
 use super::viewer::Introduced;
@@ -70,6 +71,9 @@ pub(super) struct Live {
     pub(super) resume_by: Option<Instant>,
     /// Whether the client has closed its primary peer connection.
     pub(super) media_closed: bool,
+    /// Whether the primary peer connection works.
+    pub(super) is_media_connected: bool,
+    pub(super) socketless: Option<Socketless>,
     /// Time of the client's last resume.
     pub(super) resumed_at: Option<Instant>,
     /// Time at which this draining node asks the client to resume elsewhere. The request is
@@ -118,6 +122,8 @@ impl Live {
             refresh_at: now + core.config.refresh_interval,
             resume_by: None,
             media_closed: false,
+            is_media_connected: false,
+            socketless: None,
             trickles: false,
             resource: None,
             resumed_at: None,
@@ -504,6 +510,13 @@ impl Live {
         if publisher.sid == core.sid {
             self.handle_own_track(core, track);
         }
+        if publisher.sid != core.sid
+            && track.announced
+            && before.is_none_or(|before| !before.announced)
+            && self.me.permission.can_subscribe
+        {
+            self.prompt_resume_soon(core);
+        }
         if track.announced && before.is_none_or(|before| is_visible_change(before, track)) {
             self.notify(core, publisher);
         }
@@ -584,6 +597,7 @@ impl Live {
             Some(self.refresh_at),
             self.resume_by,
             self.activate_by,
+            self.socketless.and_then(|one| one.prompt_at),
             self.unsynced.and_then(Unsynced::deadline),
             self.drain_at,
             self.speech_until,
@@ -632,6 +646,7 @@ impl Live {
         {
             self.flush_reorder_buffer(core);
         }
+        self.prompt_resume_if_due(core);
         self.send_delayed(core);
         self.send_offer_if_due(core);
         self.flush_updates(core, now);

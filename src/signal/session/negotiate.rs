@@ -120,7 +120,15 @@ impl Live {
         self.qualities
             .handle_connected(core, self.me.presence.moves > 0);
         self.media_closed &= target != core.primary();
-        if target == core.primary() {
+        if target != core.primary() {
+            return;
+        }
+        self.is_media_connected = true;
+        if self.socketless.is_some_and(|one| one.prompt_at.is_some()) {
+            self.resume_by = None;
+        }
+        // The flag `awaits_client` stays until the resume, so that the client can still rejoin or learn of its removal.
+        if self.socketless.is_none() || self.me.activate_by.is_some() {
             self.activate(core);
         }
     }
@@ -152,6 +160,7 @@ impl Live {
     pub(super) fn handle_closed(&mut self, core: &Core, now: Instant, target: Target) {
         if target == core.primary() {
             self.media_closed = true;
+            self.is_media_connected = false;
             if !core.connected {
                 self.wait_for_resume(now + REJOIN_GRACE);
             }

@@ -38,7 +38,9 @@ pub(super) struct Published {
     /// Tracks that an earlier client published under the same participant sid. This client must
     /// republish each track before its deadline.
     inherited: BTreeMap<TrackSid, Instant>,
-    /// Whether [`Self::muted_by_client`] changed since the last `take_changed`.
+    /// Tracks that the room has unpublished while the client had no signal connection.
+    withdrawn: BTreeSet<TrackSid>,
+    /// Whether [`Self::muted_by_client`] or [`Self::muted_in_log`] changed since the last `take_changed`.
     changed: bool,
 }
 
@@ -55,6 +57,8 @@ struct PublishedTrack {
     is_blocked: bool,
     /// The mute state that the client last reported. SDKs also report a mute by the server API.
     is_muted_by_client: bool,
+    /// Whether the log has had that mute. A later unmute in the log then comes from the server API.
+    is_mute_logged: bool,
     /// Whether `TrackSubscribed` waits for the client to resume.
     is_subscribed_pending: bool,
     /// What subscribers want of the primary and of the backup codec.
@@ -77,6 +81,7 @@ impl PublishedTrack {
         Self {
             is_blocked: track.muted,
             is_muted_by_client: track.muted,
+            is_mute_logged: false,
             track,
             cid,
             committed,
@@ -144,12 +149,18 @@ impl Published {
     }
 
     /// Restores the tracks from the participant's replicated record after a takeover.
-    pub(super) fn of(me: &Participant, muted_by_client: &BTreeSet<TrackSid>) -> Self {
+    pub(super) fn of(
+        me: &Participant,
+        muted_by_client: &BTreeSet<TrackSid>,
+        muted_in_log: &BTreeSet<TrackSid>,
+    ) -> Self {
         let own = |track: &Arc<Track>| {
             let mut cids = track.codecs.iter().map(|codec| &codec.cid);
             let cid = cids.find(|cid| !cid.is_empty()).cloned();
             PublishedTrack {
                 is_muted_by_client: muted_by_client.contains(&track.sid),
+                is_mute_logged: muted_in_log.contains(&track.sid)
+                    || track.muted && muted_by_client.contains(&track.sid),
                 ..PublishedTrack::new(Track::clone(track), cid.unwrap_or_default(), true)
             }
         };
@@ -168,19 +179,34 @@ impl Published {
         muted.map(|own| own.track.sid.clone()).collect()
     }
 
+    /// Returns those of [`Self::muted_by_client`] whose mute the log has had.
+    pub(super) fn muted_in_log(&self) -> BTreeSet<TrackSid> {
+        let muted = self.tracks.values().filter(|own| own.is_mute_logged);
+        muted.map(|own| own.track.sid.clone()).collect()
+    }
+
+    /// Whether the client may rightly believe that it publishes this track.
+    pub(super) fn knows(&self, sid: &TrackSid) -> bool {
+        self.tracks.contains_key(sid) || self.withdrawn.contains(sid)
+    }
+
     pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
 
-    /// Repeats the server API's mutes that the client has not confirmed. They must precede its
-    /// participant update, or the JavaScript SDK unmutes those tracks.
-    pub(super) fn resend_mutes(&self, core: &mut Core) {
+    /// Repeats the server API's changes that the client has not confirmed. They must precede its
+    /// participant update, or the JavaScript SDK reverts the mutes.
+    pub(super) fn resend_changes(&self, core: &mut Core) {
         for own in self.tracks.values() {
-            if own.track.muted && !own.is_muted_by_client {
+            let muted = own.track.muted;
+            if muted != own.is_muted_by_client && (muted || own.is_mute_logged) {
                 let sid = own.track.sid.to_string();
-                core.reply(Message::Mute(proto::MuteTrackRequest { sid, muted: true }));
+                core.reply(Message::Mute(proto::MuteTrackRequest { sid, muted }));
             }
         }
+        self.withdrawn
+            .iter()
+            .for_each(|sid| send_unpublished(core, sid));
     }
 
     pub(super) fn get(&self, sid: &TrackSid) -> Option<&Track> {
@@ -480,7 +506,8 @@ impl Live {
             return;
         };
         own.track.muted = request.muted;
-        self.published.changed |= own.is_muted_by_client != request.muted;
+        self.published.changed |=
+            std::mem::take(&mut own.is_mute_logged) || own.is_muted_by_client != request.muted;
         own.is_muted_by_client = request.muted;
         own.apply_mute(core, &self.me);
         let command = Command::SetTrackMuted {
@@ -506,7 +533,12 @@ impl Live {
         };
         own.committed = true;
         let mute = Purpose::Mute(track.sid.clone());
-        if own.track.muted != track.muted && !core.proposals.has(&mute) {
+        let is_settled = !core.proposals.has(&mute);
+        let is_changed = own.track.muted != track.muted && is_settled;
+        if is_settled && track.muted && own.is_muted_by_client {
+            self.published.changed |= !std::mem::replace(&mut own.is_mute_logged, true);
+        }
+        if is_changed {
             own.track.muted = track.muted;
             core.reply(Message::Mute(proto::MuteTrackRequest {
                 sid: track.sid.to_string(),
@@ -514,6 +546,9 @@ impl Live {
             }));
         }
         own.apply_mute(core, &self.me);
+        if is_changed && !track.muted {
+            self.prompt_resume_soon(core);
+        }
     }
 
     /// Reconciles all of the client's tracks with the replicated state after the session missed
@@ -616,14 +651,21 @@ impl Live {
 pub(super) fn handle_own_track_gone(live: &mut Live, core: &mut Core, sid: &TrackSid) {
     if live.published.tracks.contains_key(sid) {
         live.forget(core, sid);
-        let sid = sid.to_string();
-        // Clients know `TrackUnpublished` from protocol 7. A mute makes older ones stop sending.
-        core.reply(if core.protocol >= 7 {
-            Message::TrackUnpublished(proto::TrackUnpublishedResponse { track_sid: sid })
-        } else {
-            Message::Mute(proto::MuteTrackRequest { sid, muted: true })
-        });
+        if !core.connected && live.published.withdrawn.len() < core.config.limits.tracks_max {
+            live.published.withdrawn.insert(sid.clone());
+        }
+        send_unpublished(core, sid);
     }
+}
+
+fn send_unpublished(core: &mut Core, sid: &TrackSid) {
+    let sid = sid.to_string();
+    // Clients know `TrackUnpublished` from protocol 7. A mute makes older ones stop sending.
+    core.reply(if core.protocol >= 7 {
+        Message::TrackUnpublished(proto::TrackUnpublishedResponse { track_sid: sid })
+    } else {
+        Message::Mute(proto::MuteTrackRequest { sid, muted: true })
+    });
 }
 
 fn kind_of(request: &proto::AddTrackRequest) -> Kind {

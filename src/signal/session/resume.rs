@@ -67,11 +67,12 @@ impl Session {
         self.core.forwarder
     }
 
-    /// Starts the resume timeout from the time at which the client notices that its signal connection
-    /// is closed. An incomplete join cannot be resumed.
-    pub(super) fn handle_signal_closed(&mut self, noticed_at: Instant) -> Flow {
+    /// Starts the resume timeout. An incomplete join cannot be resumed.
+    pub(super) fn handle_signal_closed(&mut self, now: Instant) -> Flow {
         self.core.connected = false;
-        if let Phase::Adopting(_) = &self.phase {
+        if let Phase::Adopting(adoption) = &self.phase
+            && !adoption.may_be_restored()
+        {
             // Abort the takeover. The next node that the client contacts can restore the session
             // from the participant's replicated record.
             return Flow::End(LeaveReason::Unknown);
@@ -86,7 +87,7 @@ impl Session {
                 ParticipantState::Active if live.me.job.is_none() => config.resume_timeout,
                 _ => config.media_failed_timeout,
             };
-            live.wait_for_resume(noticed_at + wait);
+            live.wait_for_resume(now + wait);
         }
         Flow::Stay
     }
@@ -114,6 +115,7 @@ impl Live {
     pub(super) fn resume(&mut self, core: &mut Core, now: Instant, resuming: Resuming) -> Flow {
         core.connected = true;
         self.resume_by = None;
+        self.socketless = None;
         core.forwarder = resuming.parameters.forwarder;
         self.resumed_at = Some(now);
         self.set_suspended(core, false);
@@ -124,6 +126,11 @@ impl Live {
             core.close_signal();
             self.wait_for_resume(now + core.config.resume_timeout);
             return Flow::Stay;
+        }
+        // A standby starts the session without a token.
+        if core.claims.identity().is_empty() {
+            core.claims = resuming.claims.clone();
+            self.update_claims(core);
         }
         // The resume request may carry a newer token. Keep the later of the two expiry times.
         core.claims.exp = core.claims.exp.max(resuming.claims.exp);
@@ -141,13 +148,17 @@ impl Live {
             server_info: Some(convert::server_info(&core.config)),
             last_message_seq: self.channels.last_sequence(),
         }));
-        self.published.resend_mutes(core);
+        self.published.resend_changes(core);
         self.send_all_participants(core);
         self.send_room_update(core, now);
         self.refresh_token(core, now);
         self.resend_published(core);
         self.resend_stream_states(core);
         self.qualities.repeat(core);
+        self.confirm_presence(core);
+        if !core.peers_pending {
+            self.subscribe_to_all(core);
+        }
         self.expect_sync_state(now);
         core.media(media::Command::RestartIce);
         if disconnect == Some(Disconnect::AfterMessages) {
@@ -168,7 +179,7 @@ impl Live {
             .publish_tracks
             .iter()
             .filter_map(|published| published.track.as_ref())
-            .find(|track| self.published.get(&TrackSid(track.sid.clone())).is_none());
+            .find(|track| !self.published.knows(&TrackSid(track.sid.clone())));
         if let Some(track) = unknown {
             tracing::info!(room = %core.room, participant = %core.sid, track = track.sid, "client publishes an unknown track");
             return leave::force_reconnect(core, LeaveReason::StateMismatch);

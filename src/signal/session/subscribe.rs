@@ -360,6 +360,7 @@ impl Live {
             settings,
         };
         self.subscribed.sent.insert(track.sid.clone(), sent);
+        self.prompt_resume_soon(core);
         // Clients take the track's sid from elsewhere than the stream id from protocol 10 on.
         let is_synced = self.room.options.sync_streams
             && core.protocol >= 10

@@ -220,6 +220,46 @@ impl World {
         client_id
     }
 
+    /// Declares node 1 lost, and starts the standby's session for `former` on node 2. Returns its index.
+    pub(crate) fn restore_on_standby(
+        &mut self,
+        former: usize,
+        restored: super::RestoredTracks,
+    ) -> usize {
+        let session = &self.clients[former].session;
+        let snapshot = session.snapshot();
+        let participant = self.room().participants[session.identity()].clone();
+        let replaced = participant.epoch;
+        let mut claims = Claims::default();
+        claims.video.get_or_insert_default().room = "room".into();
+        let next = self.begin_join(claims.clone(), parameters(true));
+        let adopting = Adopting {
+            config: Arc::new(SessionConfig {
+                node: NodeId(2),
+                ..SessionConfig::clone(&self.config)
+            }),
+            resuming: Resuming {
+                claims,
+                parameters: JoinParameters::default(),
+            },
+            participant,
+            seed: [self.joined; 32],
+            wall: self.wall(),
+        };
+        self.clients[next].session = Session::adopt_as_standby(self.now, adopting, replaced);
+        let cause = flotilla_model::cluster::LossCause::Unreachable;
+        self.command(Command::node_lost(NodeId(1), fixture::node(1).boot, cause));
+        assert_eq!(self.clients[next].replaced, Some(replaced));
+        let claimed = Claimed {
+            snapshot,
+            has_checkpoint: true,
+            restored: Some(restored),
+            ..Claimed::default()
+        };
+        self.input(next, Input::Claimed(Box::new(claimed)));
+        next
+    }
+
     /// Takes over a session on node 2 and runs until the client has its response.
     pub(crate) fn adopt(&mut self, identity: &str, parameters: JoinParameters) -> usize {
         let client_id = self.begin_adopt(identity, parameters);

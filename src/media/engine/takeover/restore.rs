@@ -2,7 +2,7 @@
 //! node is the standby, or the previous home forwards the client's packets.
 //!
 //! `RestorePeer` restores media in both directions, with the same keys, m-lines and SSRCs.
-//! When the client resumes, `CreatePeer` with the same id restores the data channels.
+//! After the claim, `CreatePeer` with the same id restores the data channels.
 
 use std::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::peer::snapshot::ParsedSnapshot;
 
 impl Engine {
     /// Restores another node's peer connection from its snapshot. On failure, a new connection is
-    /// created when the client resumes.
+    /// created after the claim.
     pub(crate) fn restore_peer(
         &mut self,
         now: Instant,
@@ -109,13 +109,12 @@ impl Engine {
             self.subscribe(now, id, track, stream, settings);
         }
         self.sync(now, id);
-        // The first checkpoint of an epoch replaces the keys of both connections, connected or not.
-        self.checkpoint(now, id);
+
         self.advance(now, id);
     }
 
     /// Passes a restored connection to its session. Returns `params` if no connection was restored.
-    pub(crate) fn resume_restored(
+    pub(crate) fn adopt_peer(
         &mut self,
         now: Instant,
         id: PeerId,
@@ -124,7 +123,7 @@ impl Engine {
         let Some(peer) = self
             .peers
             .get_mut(&id)
-            .filter(|peer| peer.is_awaiting_resume)
+            .filter(|peer| peer.transport.awaits_channels())
         else {
             return Some(params);
         };
@@ -133,7 +132,7 @@ impl Engine {
         };
         peer.negotiation.expect_subscriptions(now);
         peer.described.repeat();
-        peer.is_awaiting_resume = false;
+
         peer.negotiation.set_quirks(params.quirks);
         peer.transport
             .restore_channels(&restore.channels, restore.sequence);

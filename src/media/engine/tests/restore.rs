@@ -246,6 +246,48 @@ fn streams_without_send_credit_continue_on_ssrcs_that_no_checkpoint_names() {
 }
 
 #[test]
+fn connection_without_signalling_makes_no_offer_and_receives_while_it_appears_broken() {
+    use flotilla_model::media::Withheld;
+    let mut call = Call::with_standby(Protocol::V0);
+    call.play(0..20);
+    call.world.events.clear();
+    for (client, what) in [
+        (call.alice, Withheld::AllPackets),
+        (call.bob, Withheld::CheckResponses),
+    ] {
+        let peer = peer(client);
+        call.world.command(0, Command::PauseNegotiation { peer });
+        call.world.command(0, Command::Withhold { peer, what });
+    }
+    call.world.command(
+        0,
+        Command::Unsubscribe {
+            peer: peer(call.bob),
+            track: "TR_VC".into(),
+        },
+    );
+    call.world.run(Duration::from_millis(100));
+    call.world.clients[call.alice].rtcp.clear();
+    call.world.clients[call.bob].rtp.clear();
+    call.play(20..200);
+    assert!(call.world.clients[call.alice].rtcp.is_empty());
+    assert!(call.audio_timestamps().count() >= 170);
+    assert_eq!(
+        call.world
+            .count_events(|event| matches!(event, Event::Offer { .. })),
+        0
+    );
+    call.world.command(
+        0,
+        Command::RestartIce {
+            peer: peer(call.alice),
+        },
+    );
+    call.play(200..500);
+    assert!(!call.world.clients[call.alice].rtcp.is_empty());
+}
+
+#[test]
 fn standby_sends_no_media_before_the_client_answers() {
     let mut call = Call::with_standby(Protocol::V1);
     call.play(0..100);

@@ -24,9 +24,6 @@ use crate::peer::snapshot::SentStream;
 /// Time allowed for resubscribing after a takeover. Until it elapses, each media section stays
 /// reserved for the track that it carried before.
 const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long restored media sections stay reserved while the new home waits for the client to
-/// resume. This is longer than a participant may stay without a signal connection.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the server's certificate fingerprint from an offer/answer pair.
 #[must_use]
@@ -110,10 +107,14 @@ impl Negotiation {
                 assignment.is_negotiated = true;
             }
         }
-        // Keep the restored media sections reserved. The engine learns of the client's remaining
-        // subscriptions only when the client resumes.
-        this.resubscribe_deadline = Some(now + RESUME_TIMEOUT);
+
         Ok(this)
+    }
+
+    /// Suspends negotiation until the client resumes.
+    pub fn pause(&mut self) {
+        self.awaiting_resume = true;
+        self.outstanding = None;
     }
 
     /// Keeps the restored media sections reserved for a short time, in which the session subscribes again.

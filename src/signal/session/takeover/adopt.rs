@@ -4,6 +4,9 @@
 //! was stale, it retries with the current epoch. The session then claims its state from the other
 //! nodes and sends the client the full room state.
 //!
+//! A standby starts the session as soon as the log has moved the participant to it. That session
+//! needs no commit, and has no signal connection until the client resumes.
+//!
 //! The client keeps its peer connections. See [`super::sync`]. Other participants do not see the takeover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -84,6 +87,9 @@ pub struct SessionSnapshot {
     /// The published tracks that the client knows to be muted.
     #[n(2)]
     muted_by_client: Option<BTreeSet<TrackSid>>,
+    /// Those of them whose mute the log has had.
+    #[n(3)]
+    muted_in_log: Option<BTreeSet<TrackSid>>,
 }
 
 /// Returns whether a client with this token may resume this participant's session on a new home.
@@ -121,6 +127,8 @@ pub(in crate::session) struct Adoption {
     newest: Option<Arc<Room>>,
     /// Whether the session has requested its state from the other nodes with [`Output::Claim`].
     claiming: bool,
+    /// Whether the log moves the participant here without this session's `Rehome`.
+    is_standby: bool,
     /// Data messages received during the takeover. A full queue drops the oldest.
     data: VecDeque<Arc<DataOut>>,
     data_bytes: usize,
@@ -133,7 +141,23 @@ impl Session {
     /// returns the `Rehome` command to propose.
     #[must_use]
     pub fn adopt(now: Instant, adopting: Adopting) -> Self {
+        Self::begin_adoption(now, adopting, None)
+    }
+
+    /// Creates the session of a participant that the log has moved to its standby from the epoch `replaced`.
+    /// The session must still get that `ParticipantMoved` event. The claims in `adopting` name only the room.
+    #[must_use]
+    pub fn adopt_as_standby(now: Instant, mut adopting: Adopting, replaced: Epoch) -> Self {
+        let claims = &mut adopting.resuming.claims;
+        claims.set_permission(&adopting.participant.permission);
+        claims.permitted_at_ms = Some(adopting.wall.0);
+        Self::begin_adoption(now, adopting, Some(replaced))
+    }
+
+    fn begin_adoption(now: Instant, adopting: Adopting, replaced: Option<Epoch>) -> Self {
         let mut core = adopting.core(now);
+        core.connected = replaced.is_none();
+        core.allows_pause = core.config.allow_pause;
         let Adopting {
             resuming,
             participant,
@@ -143,14 +167,17 @@ impl Session {
         let mut adoption = Adoption {
             resuming,
             initial: Arc::clone(&participant),
-            proposed_epoch: participant.epoch,
+            proposed_epoch: replaced.unwrap_or(participant.epoch),
+            is_standby: replaced.is_some(),
             newest: None,
             claiming: false,
             data: VecDeque::new(),
             data_bytes: 0,
             until,
         };
-        adoption.propose_rehome(&mut core, participant.epoch);
+        if replaced.is_none() {
+            adoption.propose_rehome(&mut core, participant.epoch);
+        }
         Self {
             core,
             phase: Phase::Adopting(Box::new(adoption)),
@@ -168,6 +195,7 @@ impl Session {
             track_settings: live.subscribed.track_settings().clone(),
             admitted: live.subscribed.admitted(),
             muted_by_client: Some(live.published.muted_by_client()),
+            muted_in_log: Some(live.published.muted_in_log()),
         })
     }
 
@@ -183,7 +211,7 @@ impl Session {
     /// Whether a standby continues the client's streams if this node is lost.
     #[must_use]
     pub const fn is_restored_by_standby(&self) -> bool {
-        self.core.quirks.standby_candidate.is_some() || self.core.quirks.needs_stable_ssrcs
+        self.core.quirks.standby_candidate.is_some()
     }
 
     /// Returns whether [`Self::snapshot`] changed since the last call.
@@ -221,6 +249,11 @@ impl Adoption {
         self.resuming = resuming;
     }
 
+    /// Whether the client's media may already depend on this session.
+    pub(in crate::session) const fn may_be_restored(&self) -> bool {
+        self.is_standby || self.claiming
+    }
+
     /// Returns the participant's newest known record.
     pub(in crate::session) fn record(&self, core: &Core) -> &Participant {
         self.present(core).unwrap_or(&self.initial)
@@ -228,7 +261,12 @@ impl Adoption {
 
     /// Returns whether a newer client has rejoined. A lagging node learns that after [`may_adopt`].
     fn is_replaced(&self, core: &Core) -> bool {
-        core.kind.has_signalling() && rejoin::is_replaced(&self.resuming.claims, self.record(core))
+        let record = self.record(core);
+        if self.resuming.claims.identity().is_empty() {
+            record.presence.rejoins > self.initial.presence.rejoins
+        } else {
+            rejoin::is_replaced(&self.resuming.claims, record)
+        }
     }
 
     pub(in crate::session) const fn deadline(&self) -> Instant {
@@ -357,6 +395,8 @@ impl Adoption {
                 epoch: me.epoch,
                 replaced,
             });
+        } else if !is_ours && !core.connected {
+            return Flow::End(LeaveReason::Unknown);
         } else if !is_ours && !core.proposals.has(&Purpose::Adopt) {
             self.retry_rehome(core);
         }
@@ -396,6 +436,11 @@ impl Adoption {
                 }
             }
             Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
+            Input::Claimed(claimed)
+                if !core.connected && !(claimed.has_checkpoint && claimed.restored.is_some()) =>
+            {
+                return Ok(Flow::End(LeaveReason::Unknown));
+            }
             // After a full reconnect, the client subscribes to its tracks again.
             Input::Claimed(claimed)
                 if core.quirks.needs_stable_ssrcs && claimed.restored.is_none() =>
@@ -428,23 +473,33 @@ impl Adoption {
         let starts_at_once = claimed.has_checkpoint && (restored.is_some() || !core.single);
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
         live.reorder_buffer = Some(ReorderBuffer::new(now));
-        let flow = if core.kind.has_signalling() {
-            live.resume(core, now, self.resuming.clone())
-        } else {
-            live.continue_resource(core, now)
+        let flow = match (core.kind.has_signalling(), core.connected) {
+            (false, _) => live.continue_resource(core, now),
+            (true, true) => live.resume(core, now, self.resuming.clone()),
+            (true, false) => Flow::Stay,
         };
         if starts_at_once {
             live.create_peers(core, None);
         }
-        live.end_revoked_tracks(core, restored.unwrap_or_default());
+        if !core.connected {
+            live.run_socketless(core);
+        }
+        live.compare_restored_tracks(core, restored.unwrap_or_default());
         live.confirm_presence(core);
         Err((Box::new(live), flow))
     }
 }
 
 impl Live {
-    /// Ends the restored tracks that the room has removed or forbidden during the claim.
-    fn end_revoked_tracks(&self, core: &mut Core, restored: RestoredTracks) {
+    /// Ends the restored tracks that the room has removed or forbidden during the claim. New tracks need a resume.
+    fn compare_restored_tracks(&mut self, core: &mut Core, restored: RestoredTracks) {
+        if self
+            .subscribed
+            .tracks()
+            .any(|track| !restored.subscribed.contains(track))
+        {
+            self.prompt_resume_soon(core);
+        }
         for track in restored.published {
             if !self.me.tracks.contains_key(&track) {
                 core.output(Output::Media(media::Command::Unpublish { track }));
@@ -459,7 +514,11 @@ impl Live {
 
     fn take_over(&mut self, claimed: Claimed, data: VecDeque<Arc<DataOut>>, bytes: usize) {
         let snapshot = claimed.snapshot.unwrap_or_default();
-        self.published = Published::of(&self.me, &snapshot.muted_by_client.unwrap_or_default());
+        self.published = Published::of(
+            &self.me,
+            &snapshot.muted_by_client.unwrap_or_default(),
+            &snapshot.muted_in_log.unwrap_or_default(),
+        );
         self.subscribed.set_track_settings(snapshot.track_settings);
         self.subscribed.inherit(snapshot.admitted);
         self.unsynced = Some(Default::default());

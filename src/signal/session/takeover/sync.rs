@@ -157,7 +157,7 @@ impl Live {
         self.fallback.restrict_peers(core);
         self.publish_again(core);
         self.restore_subscriptions(core);
-        if !core.single {
+        if !core.single && core.connected {
             core.media(media::Command::RestartIce);
         }
         self.release_held(core);

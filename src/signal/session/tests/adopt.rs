@@ -10,6 +10,7 @@ use flotilla_model::id::{Epoch, NodeId, ParticipantSid, Version};
 use std::sync::Arc;
 
 mod every_client;
+mod socketless;
 
 fn home(world: &World, identity: &str) -> NodeId {
     world.room().participants[&Identity::from(identity)].home

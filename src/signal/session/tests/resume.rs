@@ -348,27 +348,6 @@ fn client_must_fully_reconnect_if_the_media_engine_cannot_restore_its_peer_conne
 }
 
 #[test]
-fn resume_timeout_is_90_seconds_longer_if_the_forwarder_fails() {
-    let mut world = World::new();
-    let alice = world.join_default("alice");
-    let bob = world.join_default("bob");
-    world.input(alice, Input::ForwarderLost);
-    world.input(bob, Input::SignalClosed);
-    while world.room().participants.len() == 2 {
-        world.advance(Duration::from_secs(1));
-    }
-    world.advance(Duration::from_secs(89));
-    assert!(
-        world
-            .room()
-            .participants
-            .contains_key(&Identity::from("alice"))
-    );
-    world.advance(Duration::from_secs(1));
-    assert!(world.room().participants.is_empty());
-}
-
-#[test]
 fn resume_on_any_node_repeats_only_a_mute_that_the_client_has_not_confirmed() {
     for (is_takeover, is_confirmed) in [(false, false), (false, true), (true, false), (true, true)]
     {

@@ -5,12 +5,12 @@ use proto::client_info::Sdk;
 use super::*;
 use crate::connect::JoinParameters;
 
-const OPEN: media::Event = media::Event::ChannelOpen {
+pub(super) const OPEN: media::Event = media::Event::ChannelOpen {
     target: Target::Subscriber,
     channel: Channel::Reliable,
 };
 
-fn client_of(sdk: Sdk, version: &str) -> JoinParameters {
+pub(super) fn client_of(sdk: Sdk, version: &str) -> JoinParameters {
     let mut parameters = parameters(false);
     parameters.client.sdk = sdk as i32;
     parameters.client.version = version.into();

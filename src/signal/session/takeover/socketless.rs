@@ -1,0 +1,88 @@
+//! Keeps a session running while its client's signal connection leads to a failed node.
+//!
+//! Media and data continue, and the session ends when ICE fails. A client without pings would never
+//! notice the failure. The session therefore prompts a resume: it makes one peer connection appear broken.
+
+use std::time::{Duration, Instant};
+
+use livekit_protocol::client_info::Sdk;
+
+use crate::media::{self, Target, Withheld};
+use crate::session::core::Core;
+use crate::session::live::Live;
+
+/// Earliest prompt. The client first has to select the new candidate pair, and the load balancer to notice the failure.
+const PROMPT_DELAY_MIN: Duration = Duration::from_secs(3);
+/// Earliest prompt for SDKs with a working ping timeout, which resume by themselves before that.
+const PROMPT_DELAY_WITH_PINGS: Duration = Duration::from_secs(90);
+/// Latest prompt. It is late, because a prompt can pause the connection of an SDK that waits for ICE to fail.
+const PROMPT_DELAY_MAX: Duration = Duration::from_secs(150);
+/// Longest time that a client's ICE agent needs to report a failure.
+const ICE_FAILURE_DELAY: Duration = Duration::from_secs(20);
+
+/// The state of a session whose client may not know that its signal connection is gone.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::session) struct Socketless {
+    since: Instant,
+    /// When to prompt the resume. `None` once that has happened.
+    pub(in crate::session) prompt_at: Option<Instant>,
+}
+
+impl Live {
+    /// Continues without a signal connection, for as long as ICE works.
+    pub(in crate::session) fn run_socketless(&mut self, core: &mut Core) {
+        core.connected = false;
+        core.media(media::Command::PauseNegotiation);
+        self.fallback.handle_node_failure();
+        self.socketless = Some(Socketless {
+            since: core.now,
+            prompt_at: Some(core.now + PROMPT_DELAY_MAX),
+        });
+        // These SDKs resume when ICE is merely disconnected, so the prompt costs them no media.
+        if matches!(Sdk::try_from(core.sdk), Ok(Sdk::Swift | Sdk::Flutter)) {
+            self.prompt_resume_soon(core);
+        }
+        if !self.is_media_connected {
+            self.wait_for_resume(core.now + core.config.resume_timeout);
+        }
+    }
+
+    /// Brings the prompt forward, because the client is missing something that needs signalling.
+    pub(in crate::session) fn prompt_resume_soon(&mut self, core: &Core) {
+        let Some(socketless) = &mut self.socketless else {
+            return;
+        };
+        let delay = match Sdk::try_from(core.sdk) {
+            Ok(Sdk::Swift | Sdk::Flutter | Sdk::Android | Sdk::Go) => PROMPT_DELAY_MIN,
+            _ => PROMPT_DELAY_WITH_PINGS,
+        };
+        socketless.prompt_at = socketless
+            .prompt_at
+            .and(Some(core.now.max(socketless.since + delay)));
+    }
+
+    pub(in crate::session) fn prompt_resume_if_due(&mut self, core: &mut Core) {
+        if self
+            .socketless
+            .as_mut()
+            .and_then(|one| one.prompt_at.take_if(|at| *at <= core.now))
+            .is_none()
+        {
+            return;
+        }
+        tracing::info!(room = %core.room, participant = %core.sid, "prompting a client without signalling to resume");
+        // The client receives no media on a separate publisher connection, and keeps sending on it.
+        let target = if self.me.tracks.is_empty() {
+            core.primary()
+        } else {
+            Target::Publisher
+        };
+        let what = if core.sdk == Sdk::Go as i32 {
+            Withheld::AllPackets
+        } else {
+            Withheld::CheckResponses
+        };
+        core.media(media::Command::Withhold(target, what));
+        self.wait_for_resume(core.now + ICE_FAILURE_DELAY + core.config.resume_timeout);
+    }
+}

@@ -1,0 +1,175 @@
+//! Tests of a session whose client's signal connection leads to a failed node.
+
+use proto::client_info::Sdk;
+
+use super::every_client::{OPEN, client_of};
+use super::*;
+use crate::media::Withheld;
+use crate::session::RestoredTracks;
+
+const CONNECTED: media::Event = media::Event::Connected {
+    target: Target::Subscriber,
+};
+
+/// Returns a room in which alice publishes a microphone, her session's index and that track.
+fn call(sdk: Sdk) -> (World, usize, TrackSid) {
+    let mut world = World::new();
+    let alice = world.join(claims("alice"), client_of(sdk, ""));
+    world.media(alice, CONNECTED);
+    let track = world.publish(alice, microphone());
+    (world, alice, track)
+}
+
+fn withheld(world: &mut World, client: usize) -> Option<(Target, Withheld)> {
+    world.clients[client]
+        .take_media()
+        .into_iter()
+        .find_map(|command| match command {
+            media::Command::Withhold(target, what) => Some((target, what)),
+            _ => None,
+        })
+}
+
+fn set_muted(track: &TrackSid, muted: bool) -> Command {
+    Command::SetTrackMuted {
+        room: "room".into(),
+        identity: "alice".into(),
+        track: track.clone(),
+        muted,
+    }
+}
+
+#[test]
+fn standby_delivers_data_before_the_resume_which_changes_no_epoch() {
+    let (mut world, alice, _) = call(Sdk::Go);
+    let next = world.restore_on_standby(alice, RestoredTracks::default());
+    let epoch = world.clients[next].session.epoch();
+    world.media(next, CONNECTED);
+    world.media(next, OPEN);
+    world.advance(Duration::from_secs(140));
+    world.input(next, data_from(&"PA_bob".into(), 1));
+    assert_eq!(delivered(&mut world, next), [1]);
+    world.resume(next, client_of(Sdk::Go, ""));
+    let replies = world.clients[next].take();
+    assert!(matches!(replies[0], Message::Reconnect(_)));
+    let token = replies.iter().find_map(|reply| match reply {
+        Message::RefreshToken(token) => {
+            crate::token::verify(token, &world.config.keys, world.wall()).ok()
+        }
+        _ => None,
+    });
+    assert!(token.is_some_and(|claims| claims.joinable_room(Some("room")).is_ok()));
+    world.advance(Duration::from_secs(300));
+    assert_eq!(
+        (
+            world.clients[next].session.epoch(),
+            withheld(&mut world, next)
+        ),
+        (epoch, None)
+    );
+}
+
+#[test]
+fn session_ends_when_ice_fails_or_never_connects_or_the_prompt_is_ignored() {
+    let failed = media::Event::Failed {
+        target: Target::Subscriber,
+        reason: "",
+    };
+    for (events, seconds) in [
+        (vec![], 20),
+        (vec![CONNECTED, failed], 5),
+        (vec![CONNECTED], 190),
+    ] {
+        let (mut world, alice, _) = call(Sdk::Go);
+        let next = world.restore_on_standby(alice, RestoredTracks::default());
+        events
+            .into_iter()
+            .for_each(|event| world.media(next, event));
+        world.advance(Duration::from_secs(seconds - 1));
+        assert_eq!(world.room().participants.len(), 1);
+        world.advance(Duration::from_secs(1));
+        assert!(world.room().participants.is_empty());
+    }
+}
+
+#[test]
+fn prompt_that_can_pause_a_connection_waits_for_a_new_track() {
+    let checks = Some((Target::Publisher, Withheld::CheckResponses));
+    for (sdk, at_once, for_track) in [
+        (Sdk::Swift, checks, None),
+        (Sdk::Android, None, checks),
+        (
+            Sdk::Go,
+            None,
+            Some((Target::Publisher, Withheld::AllPackets)),
+        ),
+        (Sdk::Js, None, None),
+    ] {
+        let (mut world, alice, _) = call(sdk);
+        world.input(alice, Input::ForwarderLost);
+        world.advance(Duration::from_secs(30));
+        assert_eq!(withheld(&mut world, alice), at_once);
+        let bob = world.join_default("bob");
+        world.publish(bob, microphone());
+        world.advance(Duration::from_secs(1));
+        assert_eq!(withheld(&mut world, alice), for_track);
+    }
+}
+
+#[test]
+fn session_obeys_the_room_and_reports_an_unpublished_track_at_the_resume() {
+    let (mut world, alice, track) = call(Sdk::Android);
+    let mut restored = RestoredTracks::default();
+    restored.subscribed.push("TR_revoked".into());
+    let next = world.restore_on_standby(alice, restored);
+    world.command(set_muted(&track, true));
+    world.command(Command::UnpublishTrack {
+        room: "room".into(),
+        identity: "alice".into(),
+        track: track.clone(),
+    });
+    let media = world.clients[next].take_media();
+    assert!(
+        matches!(
+            media[..],
+            [
+                ..,
+                media::Command::Unsubscribe { .. },
+                media::Command::SetMuted { muted: true, .. },
+                media::Command::Unpublish { .. }
+            ]
+        ),
+        "{media:?}"
+    );
+    world.resume(next, client_of(Sdk::Android, ""));
+    world.send_request(next, ClientMessage::SyncState(sync_state(&[&track])));
+    assert!(matches!(
+        world.clients[next].replies[1],
+        Message::TrackUnpublished(_)
+    ));
+    assert_eq!(leave(&world, next), None);
+}
+
+#[test]
+fn resume_repeats_an_unmute_by_the_api_but_never_reverts_an_uncommitted_mute() {
+    for is_committed in [true, false] {
+        let (mut world, alice, track) = call(Sdk::Android);
+        world.no_quorum = !is_committed;
+        world.send_request(
+            alice,
+            ClientMessage::Mute(proto::MuteTrackRequest {
+                sid: track.to_string(),
+                muted: true,
+            }),
+        );
+        world.no_quorum = false;
+        let next = world.restore_on_standby(alice, RestoredTracks::default());
+        if is_committed {
+            world.command(set_muted(&track, false));
+        }
+        world.resume(next, client_of(Sdk::Android, ""));
+        let is_unmuted =
+            matches!(&world.clients[next].replies[1], Message::Mute(mute) if !mute.muted);
+        assert_eq!(is_unmuted, is_committed);
+    }
+}
