@@ -126,7 +126,7 @@ impl Report {
             let times = reconnections.iter().filter_map(|one| one.reconnected_ms);
             let never = reconnections
                 .iter()
-                .filter(|one| one.reconnected_ms.is_none())
+                .filter(|one| one.first_attempt_ms.is_some() && one.reconnected_ms.is_none())
                 .count();
             (!reconnections.is_empty()).then(|| (kind, Percentiles::of(times), never))
         });

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Result;
 use bytes::Bytes;
 use serde_json::json;
-use testkit::client::{Client, Options, Packet, Sender};
+use testkit::client::{Client, Options, Packet, Sdk, Sender};
 use testkit::token;
 use tokio::sync::watch;
 
@@ -100,6 +100,9 @@ pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, host: Ho
     let mut options = Options::new(&in_turn[0], token);
     options.bind = format!("{}:0", host.address());
     options.resume_at = in_turn;
+    // The checkers allow no repeated message, which rules out the Go SDK.
+    let sdks = [Sdk::Rust, Sdk::Android, Sdk::Swift, Sdk::Flutter];
+    options.sdk = sdks[own % sdks.len()];
     options.timeout = CONNECT_TIMEOUT;
     // Ping often to detect a failed node quickly. These clients have no load balancer that would
     // reset their connections.

@@ -162,6 +162,11 @@ pub enum Command {
         /// The peer connection.
         peer: PeerId,
     },
+    /// Continues negotiation on a restored connection, whose client will not restart ICE.
+    ContinueNegotiation {
+        /// The peer connection.
+        peer: PeerId,
+    },
     /// Makes the connection appear broken to the client, until [`Self::RestartIce`]. The engine still receives.
     Withhold {
         /// The peer connection.

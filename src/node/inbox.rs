@@ -85,6 +85,8 @@ pub enum Message {
     Request {
         /// Id of the signal connection.
         connection: u64,
+        /// The request's position on that connection, from 1.
+        number: u64,
         /// The decoded request.
         request: Box<SignalRequest>,
     },

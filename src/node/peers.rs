@@ -175,6 +175,12 @@ pub fn command(
             return targets.iter().filter_map(correct).collect();
         }
         Command::PauseNegotiation => engine::Command::PauseNegotiation { peer: receiving },
+        Command::ContinueNegotiation => {
+            return session
+                .peers()
+                .map(|peer| engine::Command::ContinueNegotiation { peer })
+                .into();
+        }
         Command::Withhold(target, what) => engine::Command::Withhold {
             peer: of(target),
             what,

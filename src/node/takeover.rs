@@ -118,10 +118,10 @@ impl SessionRef {
         proxy: Option<NodeId>,
         connections: Vec<(Target, ConnectionSnapshot)>,
     ) -> Option<RestoredTracks> {
-        let room = state
-            .rooms
-            .get(&self.room)
-            .filter(|_| !connections.is_empty())?;
+        if connections.is_empty() {
+            return None;
+        }
+        let room = state.rooms.get(&self.room)?;
         // A later epoch has its own range of DTLS record numbers.
         let participant = self
             .participant(state)
@@ -130,6 +130,10 @@ impl SessionRef {
         let client = &participant.client;
         let single = client.single_peer_connection;
         for (target, snapshot) in connections {
+            if let Some(descriptions) = &snapshot.descriptions {
+                tracks.exchanges.offer(target, &descriptions.offer);
+                tracks.exchanges.answer(target, &descriptions.answer);
+            }
             let Some(mut snapshot) = snapshot.parse() else {
                 continue;
             };

@@ -147,6 +147,9 @@ pub struct JoinParameters {
     pub http: Option<HttpClient>,
     /// The node that has passed the connection on, if any.
     pub forwarder: Option<NodeId>,
+    /// Set if that node attaches the socket of a client that knows nothing of a takeover. It is the
+    /// [digest](crate::wire::Confirmation::digest) that the previous home last confirmed.
+    pub reattaches: Option<std::num::NonZeroU64>,
 }
 
 /// A parsed and authenticated WebSocket upgrade request.
@@ -376,6 +379,7 @@ fn from_join_request(request: JoinRequest) -> JoinParameters {
         sync_state: request.sync_state,
         http: None,
         forwarder: None,
+        reattaches: None,
     }
 }
 

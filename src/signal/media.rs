@@ -79,6 +79,8 @@ pub enum Command {
     CorrectPeers(Box<Restore>),
     /// Stops offers until the client resumes.
     PauseNegotiation,
+    /// Allows offers again, for a client that has a signal connection and will not restart ICE.
+    ContinueNegotiation,
     /// Makes a peer connection appear broken to the client, until [`Command::RestartIce`].
     Withhold(Target, Withheld),
     /// Suspends the peer connections while another node may be serving the client. The media engine

@@ -195,9 +195,11 @@ mod tests {
                 ..Client::default()
             };
             assert_eq!(
-                quirks(&client, "", false)
-                    .standby_candidate
-                    .filter(|_| !is_webkit(&client)),
+                if is_webkit(&client) {
+                    None
+                } else {
+                    quirks(&client, "", false).standby_candidate
+                },
                 expected,
                 "{client:?}"
             );

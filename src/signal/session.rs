@@ -74,6 +74,7 @@ pub use kind::SessionKind;
 pub use leave::RESUME_SETTLE;
 pub use resume::{refusal as resume_refusal, removal as resume_removal};
 pub use takeover::adopt::{Adopting, SessionSnapshot, may_adopt};
+pub use takeover::reattach::Exchanges;
 pub use takeover::rejoin::may_rejoin;
 pub use viewer::{ViewerChange, viewer_of_token};
 
@@ -217,6 +218,8 @@ pub struct RestoredTracks {
     pub published: Vec<TrackSid>,
     /// The tracks that the client receives.
     pub subscribed: Vec<TrackSid>,
+    /// The descriptions that have negotiated them.
+    pub exchanges: Exchanges,
 }
 
 /// The reason why a Raft proposal failed.

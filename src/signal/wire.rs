@@ -3,6 +3,8 @@
 //! The node keeps one [`Codec`] per connection. Responses use the frame type of the client's latest
 //! request.
 
+use std::num::NonZeroU64;
+
 use bytes::{BufMut as _, Bytes};
 use flotilla_model::id::UnixMillis;
 use livekit_protocol::{
@@ -39,6 +41,49 @@ pub fn pong_for(request: &SignalRequest, now: UnixMillis) -> Option<signal_respo
 #[must_use]
 pub fn is_leave(encoded: &[u8]) -> bool {
     encoded.first() == Some(&(8 << 3 | WireType::LengthDelimited as u8))
+}
+
+/// Returns the token if an encoded `SignalResponse` is a `refresh_token`, which is its field 16.
+#[must_use]
+pub fn refreshed_token(encoded: &[u8]) -> Option<String> {
+    encoded.strip_prefix(&[0x82, 1])?;
+    match SignalResponse::decode(encoded).ok()?.message? {
+        signal_response::Message::RefreshToken(token) => Some(token),
+        _ => None,
+    }
+}
+
+/// A home's message to the node that forwards its client. It travels among the responses, and ends at that node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Confirmation {
+    /// Number of the connection's requests that a new home does not need.
+    pub requests: u64,
+    /// A digest of the offers and answers so far. `None` while a takeover would need a resume.
+    pub digest: Option<NonZeroU64>,
+}
+
+impl Confirmation {
+    /// Returns the payload of a binary message. It starts with 0, as no protobuf message does.
+    #[must_use]
+    pub fn encode(self) -> Bytes {
+        [
+            &[0][..],
+            &self.requests.to_be_bytes(),
+            &self.digest.map_or(0, u64::from).to_be_bytes(),
+        ]
+        .concat()
+        .into()
+    }
+
+    /// Returns `None` for any other message.
+    #[must_use]
+    pub fn decode(payload: &[u8]) -> Option<Self> {
+        let (requests, rest) = payload.strip_prefix(&[0])?.split_first_chunk()?;
+        Some(Self {
+            requests: u64::from_be_bytes(*requests),
+            digest: NonZeroU64::new(u64::from_be_bytes(*rest.first_chunk()?)),
+        })
+    }
 }
 
 /// Size above which participant updates are split into several messages, in bytes.

@@ -135,3 +135,18 @@ async fn every_sdk_gets_each_message_once_across_a_kill() -> Result<()> {
     call.exchange(3..6).await?;
     call.end().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarder_passes_open_requests_to_the_standby_and_a_client_without_its_path_resumes()
+-> Result<()> {
+    let mut call = Call::start(|home| home % 3 + 1).await?;
+    call.exchange(0..3).await?;
+    let home = call.homes(1)?[0];
+    call.cluster.node(home).freeze()?;
+    call.clients[0].1.publish("tone", "audio/opus").await?;
+    call.exchange(3..6).await?;
+    // webrtc-rs ignores a second nomination. The SDK tests cover the clients that follow it.
+    assert_eq!(call.resumes(), [1; 5]);
+    call.cluster.node(home).thaw()?;
+    call.end().await
+}

@@ -126,7 +126,10 @@ impl<R: Reply> Claimant<R> {
         self.open.remove(&node)?;
         self.replies.push(reply?);
         let reply = self.replies.last()?;
-        let proxied = reply.report().proxied.filter(|_| self.restored.is_none())?;
+        if self.restored.is_some() {
+            return None;
+        }
+        let proxied = reply.report().proxied?;
         let decision = self.decide(Some(proxied), self.replies.iter().chain([local]));
         (decision.mode == Mode::Proxied).then_some(reply)
     }

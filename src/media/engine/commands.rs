@@ -51,7 +51,12 @@ impl Engine {
                 Some(path) => self.standbys.insert(now, peer, *path, &mut self.transmits),
                 None => _ = self.standbys.remove(peer),
             },
-            Command::Export { peer } => self.checkpoint(now, peer),
+            Command::Export { peer: id } => {
+                if let Some(peer) = self.peers.get_mut(&id) {
+                    peer.described.repeat();
+                }
+                self.checkpoint(now, id);
+            }
             Command::ClosePeer { peer } => self.close_peer(now, peer),
             Command::Offer { peer, id, sdp } => self.handle_offer(now, peer, id, *sdp),
             Command::Answer { peer, id, sdp } => self.handle_answer(now, peer, id, *sdp),
@@ -78,6 +83,7 @@ impl Engine {
                     peer.negotiation.pause();
                 }
             }
+            Command::ContinueNegotiation { peer } => self.continue_negotiation(now, peer),
             Command::Withhold { peer, what } => {
                 if let Some(peer) = self.peers.get_mut(&peer) {
                     peer.withheld = Some(what);

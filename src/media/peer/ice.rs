@@ -196,6 +196,10 @@ impl IceAgent {
         self.restarting = path.credentials.len() > 1;
     }
 
+    pub(super) const fn keep_session(&mut self) {
+        self.is_inherited = false;
+    }
+
     pub(super) const fn is_inherited(&self) -> bool {
         self.is_inherited
     }

@@ -36,6 +36,9 @@ use monitor::PathMonitor;
 /// How long received media replaces a connectivity check.
 const MEDIA_CONSENT: Duration = Duration::from_secs(2);
 
+/// Maximum number of SCTP packets that wait for a restore. The client retransmits the others.
+const EARLY_PACKETS_MAX: usize = 64;
+
 /// Configuration of a [`Transport`].
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
@@ -156,9 +159,10 @@ pub struct Transport {
     /// Whether the transport was taken over from another node and has no valid ICE candidate pair
     /// yet.
     awaits_path: bool,
-    /// True from the transport's restoration until [`Self::restore_channels`]. Incoming SCTP packets are
-    /// dropped during that time, and the client retransmits them.
+    /// True from the transport's restoration until [`Self::restore_channels`].
     awaits_channels: bool,
+    /// The SCTP packets of that time. Dropping a retransmission would double the client's wait for the next.
+    early_packets: Vec<Bytes>,
     /// The SCTP association state received from the previous home.
     association: Option<AssociationState>,
     events: VecDeque<TransportEvent>,
@@ -201,6 +205,7 @@ impl Transport {
             must_send_client_hello: false,
             awaits_path: false,
             awaits_channels: false,
+            early_packets: Vec::new(),
             association: None,
             events: VecDeque::new(),
             protocol: CandidateProtocol::Udp,
@@ -419,6 +424,11 @@ impl Transport {
         self.ice.is_inherited()
     }
 
+    /// Makes a previous home's ICE session this node's own, so that it can have a standby.
+    pub const fn keep_ice_session(&mut self) {
+        self.ice.keep_session();
+    }
+
     /// Assigns a protocol to the client. An ICE restart then invalidates the old credentials at
     /// once, if the selected pair's protocol is earlier in the fallback order.
     pub fn set_protocol(&mut self, protocol: CandidateProtocol) {
@@ -532,6 +542,12 @@ impl Transport {
         // Start SCTP only after ICE nomination, because the client would otherwise respond on its
         // old candidate pair.
         self.sctp.begin(now);
+        if !self.awaits_channels {
+            for packet in std::mem::take(&mut self.early_packets) {
+                // The error serves only to count a discarded packet on its arrival.
+                let _ = self.sctp.handle(now, packet);
+            }
+        }
         self.after_sctp(now);
     }
 
@@ -561,7 +577,11 @@ impl Transport {
                     self.advance_on_path(now);
                 }
 
-                DtlsEvent::Data(_) if self.awaits_channels => {}
+                DtlsEvent::Data(packet) if self.awaits_channels => {
+                    if self.early_packets.len() < EARLY_PACKETS_MAX {
+                        self.early_packets.push(packet);
+                    }
+                }
                 DtlsEvent::Data(packet) => outcome = outcome.and(self.sctp.handle(now, packet)),
                 DtlsEvent::Closed => self.events.push_back(TransportEvent::Closed),
                 DtlsEvent::Failed(reason) => self.events.push_back(TransportEvent::Failed(reason)),

@@ -1,7 +1,7 @@
 //! Passes a client's HTTP request, and its WebSocket, to the node that serves the client.
 //!
 //! This node acts as a reverse proxy over a gRPC stream. The other node sees an ordinary HTTP
-//! connection, so sessions do not know the difference. If either node fails, the client resumes.
+//! connection, and [`relay`] keeps the client's socket if that node is lost.
 //! See `docs/adr/2026-12-30-colocation.md`.
 
 use std::collections::BTreeMap;
@@ -18,9 +18,9 @@ use flotilla_model::State;
 use flotilla_model::id::NodeId;
 use flotilla_raft::Lane;
 use flotilla_signal::session::RESUME_SETTLE;
-use hyper::upgrade::OnUpgrade;
+
 use hyper_util::rt::TokioIo;
-use tokio::io::AsyncWriteExt as _;
+
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -33,12 +33,15 @@ use crate::mesh::proto::forwarding_client::ForwardingClient;
 use crate::mesh::proto::forwarding_server;
 use crate::mesh::tunnel::{CLIENT_WINDOW, STREAM_QUEUE, byte_stream};
 
+mod journal;
+mod relay;
+
+pub(super) use relay::Reattachable;
+
 /// Timeout for opening a stream to a node. After it, the next node gets the client.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Timeout for the other node's response. A join waits for a commit, which may need an election.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for the client's last bytes, such as a `Leave`, after the other direction has ended.
-const LINGER: Duration = Duration::from_millis(250);
 
 /// What a request needs beyond the usual timeouts.
 #[derive(Clone, Copy, Default)]
@@ -57,6 +60,13 @@ pub(super) struct Forwarded;
 impl Forwarded {
     /// The header with the id of the forwarding node. That node replaces any value from the client.
     const HEADER: &str = "flotilla-forwarder";
+    /// The header with which a forwarder asks for confirmations. It has 0, or the digest of a socket to reattach.
+    const DIGEST: &str = "flotilla-digest";
+
+    /// Returns the value of [`Self::DIGEST`].
+    pub(super) fn digest(self, headers: &http::HeaderMap) -> Option<u64> {
+        headers.get(Self::DIGEST)?.to_str().ok()?.parse().ok()
+    }
 
     /// Returns the node that has passed the request on, or id 0 if it does not say.
     pub(super) fn node(self, headers: &http::HeaderMap) -> NodeId {
@@ -77,7 +87,8 @@ pub struct Forwarding {
     open: Arc<Mutex<OpenConnections>>,
 }
 
-/// The WebSockets that this node forwards, oldest first. Dropping a sender closes its connection.
+/// The WebSockets that this node forwards, oldest first. Dropping a sender closes its connection,
+/// and a message reports the loss of its home.
 #[derive(Default)]
 struct OpenConnections {
     by_number: BTreeMap<u64, (Instant, NodeId, oneshot::Sender<()>)>,
@@ -122,7 +133,7 @@ impl Forwarding {
         due
     }
 
-    /// Closes the WebSockets that lead to lost nodes, so that their clients resume at once. A silent
+    /// Detaches the WebSockets from lost nodes, so that their clients continue elsewhere at once. A silent
     /// node would keep them open until the link's keepalive fails.
     pub fn close_lost(&self, state: &State) {
         let is_alive = |node| {
@@ -130,13 +141,17 @@ impl Forwarding {
                 .node(node)
                 .is_some_and(|node| !node.state.may_return())
         };
-        self.open()
+        for (_, (.., lost)) in self
+            .open()
             .by_number
-            .retain(|_, (_, node, _)| is_alive(*node));
+            .extract_if(.., |_, (_, node, _)| !is_alive(*node))
+        {
+            let _ = lost.send(());
+        }
     }
 
     /// Sends a copy of `request`, with `body`, to `node`. If that node accepts a WebSocket, this
-    /// node forwards it until either end closes. The request may have an [`ExtraTime`] extension.
+    /// node forwards it until either end closes. The request may have the extensions [`ExtraTime`] and [`Reattachable`].
     ///
     /// # Errors
     /// [`crate::mesh::Unreachable`] means that the request was not sent.
@@ -146,72 +161,73 @@ impl Forwarding {
         request: &mut http::request::Parts,
         body: Body,
     ) -> anyhow::Result<Response> {
-        let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
-        let extra: ExtraTime = request.extensions.get().copied().unwrap_or_default();
-        let open = async |channel| {
-            ForwardingClient::new(channel)
-                .http(ReceiverStream::new(outgoing))
-                .await
-        };
-        let incoming = self
-            .mesh
-            .call(
-                node,
-                Lane::Clients,
-                OPEN_TIMEOUT + 3 * extra.round_trip,
-                open,
-            )
-            .await?;
-        let stream = byte_stream(incoming, chunks, |chunk| chunk, CLIENT_WINDOW);
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection.with_upgrades());
+        let extra = request.extensions.get().copied().unwrap_or_default();
+        let target = request.extensions.get::<Reattachable>().cloned();
         let mut copy = Request::new(body);
         *copy.method_mut() = request.method.clone();
         *copy.uri_mut() = request.uri.clone();
         *copy.headers_mut() = request.headers.clone();
-        copy.headers_mut()
-            .insert(Forwarded::HEADER, self.mesh.own_id().0.into());
-        let mut response =
-            timeout(RESPONSE_TIMEOUT + extra.wait, sender.send_request(copy)).await??;
+        copy.headers_mut().insert(Forwarded::DIGEST, 0.into());
+        let mut response = self.exchange(node, copy, extra).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let client = request.extensions.remove().context("no upgrade")?;
-            tokio::spawn(
-                self.clone()
-                    .relay(node, client, hyper::upgrade::on(&mut response)),
-            );
+            tokio::spawn(self.clone().relay(
+                node,
+                (client, hyper::upgrade::on(&mut response)),
+                target,
+            ));
         }
+        Ok(response)
+    }
+
+    /// Sends a request on a new connection to `node`, which may be this node.
+    async fn exchange(
+        &self,
+        node: NodeId,
+        mut request: Request,
+        extra: ExtraTime,
+    ) -> anyhow::Result<Response> {
+        let stream = if node == self.mesh.own_id() {
+            let (router, clients) = self.router.get().context(super::health::STARTING)?;
+            let (near, far) = tokio::io::duplex(CLIENT_WINDOW);
+            clients.spawn(super::serve::serve_forwarded(Box::new(far), router.clone()));
+            near
+        } else {
+            let (chunks, outgoing) = mpsc::channel(STREAM_QUEUE);
+            let open = async |channel| {
+                ForwardingClient::new(channel)
+                    .http(ReceiverStream::new(outgoing))
+                    .await
+            };
+            let incoming = self
+                .mesh
+                .call(
+                    node,
+                    Lane::Clients,
+                    OPEN_TIMEOUT + 3 * extra.round_trip,
+                    open,
+                )
+                .await?;
+            byte_stream(incoming, chunks, |chunk| chunk, CLIENT_WINDOW)
+        };
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection.with_upgrades());
+        request
+            .headers_mut()
+            .insert(Forwarded::HEADER, self.mesh.own_id().0.into());
+        let response =
+            timeout(RESPONSE_TIMEOUT + extra.wait, sender.send_request(request)).await??;
         Ok(response.map(Body::new))
     }
 
-    async fn relay(self, node: NodeId, client: OnUpgrade, server: OnUpgrade) {
-        let (Ok(client), Ok(server)) = tokio::join!(client, server) else {
-            return;
-        };
+    fn register(&self, node: NodeId) -> (u64, oneshot::Receiver<()>) {
         let (close, closed) = oneshot::channel();
-        let number = {
-            let mut open = self.open();
-            open.next_number += 1;
-            let number = open.next_number;
-            open.by_number.insert(number, (Instant::now(), node, close));
-            number
-        };
-        let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
-        let (mut from_server, mut to_server) = tokio::io::split(TokioIo::new(server));
-        let requests = tokio::io::copy(&mut from_client, &mut to_server);
-        let responses = async {
-            tokio::select! {
-                _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
-                _ = closed => {}
-            }
-            let _ = timeout(LINGER, to_client.shutdown()).await;
-            tokio::time::sleep(LINGER).await;
-        };
-        tokio::select! {
-            _ = requests => {}
-            () = responses => {}
-        }
-        self.open().by_number.remove(&number);
+        let mut open = self.open();
+        open.next_number += 1;
+        let number = open.next_number;
+        open.by_number.insert(number, (Instant::now(), node, close));
+        (number, closed)
     }
 }
 

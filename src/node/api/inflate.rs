@@ -137,17 +137,32 @@ struct Frames {
     is_closed: bool,
 }
 
-struct Header {
+pub(super) struct Header {
     first: u8,
     mask: Option<[u8; 4]>,
-    payload: u64,
+    pub(super) payload: u64,
     /// Header length in bytes.
-    length: usize,
+    pub(super) length: usize,
 }
 
 impl Header {
+    /// Whether the frame is the last one of a text or binary message.
+    pub(super) const fn ends_message(&self) -> bool {
+        self.first & FINAL != 0 && self.first & OPCODE < CLOSE
+    }
+
+    /// Whether the frame is a whole binary message.
+    pub(super) const fn is_binary(&self) -> bool {
+        self.first == FINAL | 2
+    }
+
+    /// Whether the frame is a ping or a pong.
+    pub(super) const fn is_keepalive(&self) -> bool {
+        self.first & OPCODE > CLOSE
+    }
+
     /// Parses a frame header (RFC 6455 §5.2). Returns `None` if it is incomplete.
-    fn read(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn read(bytes: &[u8]) -> Option<Self> {
         let (&[first, second], rest) = bytes.split_first_chunk::<2>()?;
         let (payload, extended) = match second & !MASKED {
             126 => (u64::from(u16::from_be_bytes(*rest.first_chunk()?)), 2),

@@ -17,7 +17,7 @@ use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
 use tracing::{debug, info};
 
-use super::forward::Forwarded;
+use super::forward::{Forwarded, Reattachable};
 use super::{Shared, rtc, text};
 use crate::clock::wait_until;
 use crate::session::Sessions;
@@ -42,6 +42,9 @@ pub(super) async fn place(
     if shared.group.state().all_nodes().nth(1).is_some()
         && let Ok(connect) = rtc::parse(&shared, endpoint, parts.uri.query(), &parts.headers)
     {
+        parts
+            .extensions
+            .insert(Reattachable::new(&shared.group, &connect, &parts.headers));
         if let Some(response) = shared
             .serve_in_other_region(&connect, &mut parts, &Bytes::new())
             .await
@@ -120,7 +123,11 @@ impl Shared {
     ) -> Option<Response> {
         self.confirm_room(connect).await;
         let fullness = self.fullness(connect);
-        if request.extensions.get::<Forwarded>().is_some() && !self.is_from_other_region(request) {
+        // Only the node with the session can take a reattached socket.
+        let is_last_hop = |forwarded: &Forwarded| {
+            !self.is_from_other_region(request) || forwarded.digest(&request.headers) > Some(0)
+        };
+        if request.extensions.get().is_some_and(is_last_hop) {
             let shards = &self.sessions.shards;
             let can_serve = self.is_open()
                 && shards.lease().holds(Instant::now())

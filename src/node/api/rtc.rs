@@ -24,7 +24,7 @@ use super::forward::Forwarded;
 use super::inflate::Compression;
 use super::{Shared, target, text};
 use crate::budget::{WriteBudget, WriteRate};
-use crate::clock::wall_clock_ms;
+use crate::clock::{wait_until, wall_clock_ms};
 use crate::inbox::connection::{SocketConfig, send_and_close};
 use crate::inbox::{Inbox, Message};
 use crate::telemetry::status_label;
@@ -36,6 +36,8 @@ const MESSAGE_SLACK: usize = 2;
 /// idle participant's memory.
 const BUFFER_LEN: usize = 4 * 1024;
 
+/// How long a reattached socket waits for this node to apply the move that its forwarder has seen.
+const MOVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Rate of [`RequestLimit::for_unknown`]. A burst may be ten times as large.
 const UNKNOWN_PER_SECOND: u32 = 10;
 
@@ -204,8 +206,13 @@ async fn open(
             &shared,
             parse(&shared, endpoint, query.as_deref(), headers)?,
         )?;
-        connect.parameters.forwarder =
-            forwarded.map(|Extension(forwarded)| forwarded.node(headers));
+        if let Some(Extension(forwarded)) = forwarded {
+            connect.parameters.forwarder =
+                Some(forwarded.node(headers)).filter(|node| *node != shared.node);
+            let digest = forwarded.digest(headers);
+            config.confirms = digest.is_some();
+            connect.parameters.reattaches = digest.and_then(std::num::NonZeroU64::new);
+        }
         config.omits_close_frame = ignores_close_frame(&connect.parameters.client);
         admit(&shared, connect).await
     };
@@ -228,6 +235,7 @@ async fn open(
         Ok(Admission::Unknown) => upgrade.on_upgrade(async move |socket| {
             send_and_close(socket, &[resume_refusal()], limit).await
         }),
+        Ok(Admission::NotRestored) => text(404, "this node has not restored the session"),
         Ok(Admission::Removed(reason)) => upgrade.on_upgrade(async move |socket| {
             send_and_close(socket, &resume_removal(reason), limit).await
         }),
@@ -256,6 +264,7 @@ fn socket_config(shared: &Shared) -> SocketConfig {
             bytes => bytes,
         },
         omits_close_frame: false,
+        confirms: false,
         unread_memory: shared.unread_memory.clone(),
         metrics: shared.metrics.clone(),
     }
@@ -316,6 +325,7 @@ enum Admission {
     Resumed(Inbox, Box<Resuming>),
     Removed(LeaveReason),
     Unknown,
+    NotRestored,
 }
 
 async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError> {
@@ -327,6 +337,9 @@ async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError
     let room = room_of(&connect);
     let sid = reconnect.sid.clone();
     let identity = Identity(connect.claims.identity().to_owned());
+    if connect.parameters.reattaches.is_some() {
+        return Ok(admit_reattached(shared, connect, &room, &identity).await);
+    }
     shared.sessions.await_other_regions(&connect).await;
     shared.sessions.await_standby(&connect).await;
     // Reject a resume with a revoked token. Otherwise it could hijack a session that the same
@@ -370,4 +383,30 @@ async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError
     // A concurrent resume by the same client has already taken the session over, so look it up
     // again.
     Ok(find().map_or(Admission::Unknown, |inbox| resumed(inbox, connect)))
+}
+
+/// Finds the standby's session for a forwarder's socket. Without one, the forwarder lets its client resume.
+async fn admit_reattached(
+    shared: &Shared,
+    connect: Connect,
+    room: &RoomName,
+    identity: &Identity,
+) -> Admission {
+    let sessions = &shared.sessions;
+    wait_until(MOVE_TIMEOUT, || {
+        sessions
+            .find_here(&connect)
+            .is_none_or(|one| one.home == shared.node)
+    })
+    .await;
+    let state = shared.group.state();
+    sessions.hub.reach(state.revision).await;
+    let Connect { claims, parameters } = connect;
+    if claims.check_revocation(&state).is_err() {
+        return Admission::NotRestored;
+    }
+    let inbox = sessions.hub.find(room, identity, None);
+    inbox.map_or(Admission::NotRestored, |inbox| {
+        Admission::Resumed(inbox, Box::new(Resuming { claims, parameters }))
+    })
 }

@@ -4,6 +4,7 @@
 //! session waits for a resume. The task responds to an idle client's pings without waking the
 //! session.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use flotilla_model::id::UnixMillis;
 use flotilla_net::memory::{Budget, Share};
 use flotilla_signal::proto::{SignalRequest, SignalResponse, signal_request};
 use flotilla_signal::session::SignalActivity;
-use flotilla_signal::wire::{self, Codec};
+use flotilla_signal::wire::{self, Codec, Confirmation};
 use futures_util::SinkExt as _;
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc, watch};
@@ -53,6 +54,7 @@ const TOO_LARGE: u16 = 1009;
 #[derive(Debug)]
 enum Outgoing {
     Response(Bytes, Reservation),
+    Confirmation(Confirmation),
     /// Flushes the socket, then closes it with WebSocket close code 1000.
     Close,
 }
@@ -63,6 +65,10 @@ pub struct Connection {
     id: u64,
     outgoing: mpsc::Sender<Outgoing>,
     activity: watch::Receiver<SignalActivity>,
+    /// The last confirmation, if the connection's forwarder takes them.
+    confirmed: Option<Confirmation>,
+    /// Number of the last request that the session has taken.
+    pub handled: u64,
     unread: Arc<Unread>,
 }
 
@@ -173,6 +179,35 @@ impl Connection {
         sent
     }
 
+    /// Tells a forwarder about a new `digest`. With `is_idle`, also confirms the handled requests.
+    pub fn confirm(&mut self, is_idle: bool, digest: impl FnOnce() -> Option<NonZeroU64>) {
+        let Some(confirmed) = &mut self.confirmed else {
+            return;
+        };
+        let digest = digest();
+        let requests = if is_idle {
+            self.handled
+        } else {
+            confirmed.requests
+        };
+        let new = Confirmation { requests, digest };
+        if std::mem::replace(confirmed, new) != new
+            && self.outgoing.try_send(Outgoing::Confirmation(new)).is_err()
+        {
+            self.unread.disconnect.notify_one();
+        }
+    }
+
+    /// Withdraws the confirmed digest if it differs from `digest`.
+    pub fn revoke_unless(&mut self, digest: impl FnOnce() -> Option<NonZeroU64>) {
+        if self
+            .confirmed
+            .is_some_and(|confirmed| confirmed.digest != digest())
+        {
+            self.confirm(false, || None);
+        }
+    }
+
     /// Closes with code 1000 after the queued responses.
     pub fn close(&self) {
         // Ignore a full queue, because the socket also closes when the queue's last sender is
@@ -194,6 +229,8 @@ pub struct SocketConfig {
     pub unread_memory: Budget,
     /// Whether the connection ends without a close frame, unless the client has got a `LeaveRequest`.
     pub omits_close_frame: bool,
+    /// Whether a forwarder takes [`Confirmation`]s from this connection.
+    pub confirms: bool,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
@@ -217,8 +254,11 @@ impl ConnectionIds {
         let unread = Unread::new(&config);
         let of_pump = unread.clone();
         let (report, activity) = watch::channel(SignalActivity::default());
+        let confirmed = config.confirms.then(Confirmation::default);
         let mut pump = ConnectionTask {
             id,
+            requests: 0,
+            confirmed: Confirmation::default(),
             socket,
             codec: Codec::new(config.message_bytes_max),
             inbox,
@@ -244,6 +284,8 @@ impl ConnectionIds {
         Connection {
             id,
             outgoing,
+            confirmed,
+            handled: 0,
             activity,
             unread,
         }
@@ -263,6 +305,9 @@ struct ConnectionTask {
     id: u64,
     socket: WebSocket,
     codec: Codec,
+    /// Number of requests so far.
+    requests: u64,
+    confirmed: Confirmation,
     inbox: Inbox,
     config: SocketConfig,
     unread: Arc<Unread>,
@@ -308,6 +353,11 @@ impl ConnectionTask {
                             last_active = Instant::now();
                         }
                     }
+                    Some(Outgoing::Confirmation(confirmation)) => {
+                        if !self.confirm(confirmation, responses.is_empty()).await {
+                            return self.drain_after_error().await;
+                        }
+                    }
                     Some(Outgoing::Close) => {
                         self.close().await;
                         return "closed by the session";
@@ -348,7 +398,12 @@ impl ConnectionTask {
     /// Closes with code 1000, then keeps reading briefly because a `Leave` may be in flight.
     async fn close(&mut self) {
         if self.config.omits_close_frame {
-            let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.socket.flush()).await;
+            // The forwarder must not take this end for a crash.
+            let flushing = async {
+                self.confirm(Confirmation::default(), false).await;
+                self.socket.flush().await
+            };
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, flushing).await;
             self.drain_requests(FLUSH_TIMEOUT).await;
             return;
         }
@@ -393,6 +448,7 @@ impl ConnectionTask {
             }
             Frame::Pong(_) => return None,
         };
+        self.requests += 1;
         match request {
             Ok(request) => {
                 self.activity.send_modify(|activity| {
@@ -406,6 +462,7 @@ impl ConnectionTask {
                 // Answer a ping here if possible. If the write fails, pass the ping to the session.
                 // The session's pong then fails too, which closes the connection.
                 if let Some(pong) = self.pong_for(&request)
+                    && self.confirm_ping().await
                     && self.write(self.codec.encode(&pong), true).await
                 {
                     return None;
@@ -414,6 +471,7 @@ impl ConnectionTask {
                     .ping_bypass_from
                     .map(|_| Instant::now() + PING_BYPASS_DELAY);
                 let message = Message::Request {
+                    number: self.requests,
                     connection: self.id,
                     request: Box::new(request),
                 };
@@ -429,6 +487,31 @@ impl ConnectionTask {
                 Some("refused message")
             }
         }
+    }
+
+    async fn confirm(&mut self, confirmation: Confirmation, flush: bool) -> bool {
+        self.confirmed = Confirmation {
+            requests: confirmation.requests.max(self.confirmed.requests),
+            ..confirmation
+        };
+        !self.config.confirms
+            || self
+                .write(wire::Frame::Binary(self.confirmed.encode()), flush)
+                .await
+    }
+
+    /// Confirms a ping that bypasses the session. Returns false while an earlier request is unconfirmed.
+    async fn confirm_ping(&mut self) -> bool {
+        (!self.config.confirms || self.confirmed.requests + 1 == self.requests)
+            && self
+                .confirm(
+                    Confirmation {
+                        requests: self.requests,
+                        ..self.confirmed
+                    },
+                    false,
+                )
+                .await
     }
 
     /// Returns a pong if `request` is a ping and the session is idle. A busy session must answer

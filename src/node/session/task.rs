@@ -361,6 +361,7 @@ impl Task {
             Message::Request {
                 connection,
                 request,
+                number,
             } => {
                 let leaves = matches!(request.message, Some(RequestMessage::Leave(_)));
                 let is_current = match &self.link {
@@ -371,6 +372,9 @@ impl Task {
                 if is_current {
                     trace!(message = variant(&request.message), "from the client");
                     self.node.metrics.sessions.requests.inc();
+                    if let Link::Open(current) = &mut self.link {
+                        current.handled = number;
+                    }
                     self.session.handle(now, Input::Request(request));
                 }
             }
@@ -475,6 +479,11 @@ impl Task {
             .reconnect
             .as_ref()
             .is_some_and(|reconnect| self.session.is_resumable_by(&resuming.claims, reconnect));
+        if resuming.parameters.reattaches.is_some()
+            && (!may_have || !matches!(self.link, Link::Closed { .. }))
+        {
+            return connection.close();
+        }
         if !may_have {
             let _ = connection.send(&resume_refusal());
             connection.close();
@@ -482,8 +491,10 @@ impl Task {
         }
         self.link.close();
         self.link = Link::Open(connection);
-        self.node.hub.count_resume();
-        info!("participant resumed");
+        if resuming.parameters.reattaches.is_none() {
+            self.node.hub.count_resume();
+            info!("participant resumed");
+        }
         self.pass_departures(now);
         self.session.handle(now, Input::Resume(resuming));
     }
@@ -510,7 +521,19 @@ impl Task {
         }
     }
 
+    /// Executes the session's outputs. A forwarder learns of an open negotiation before them, and of its end after them.
     async fn drain(&mut self) {
+        if let Link::Open(connection) = &mut self.link {
+            connection.revoke_unless(|| self.session.reattach_digest());
+        }
+        self.execute_outputs().await;
+        let is_idle = self.proposal.is_none() && self.delayed.is_none() && self.read.is_none();
+        if let Link::Open(connection) = &mut self.link {
+            connection.confirm(is_idle, || self.session.reattach_digest());
+        }
+    }
+
+    async fn execute_outputs(&mut self) {
         while let Some(output) = self.session.poll() {
             match output {
                 Output::Reply(response) => {

@@ -155,8 +155,8 @@ mod tests {
     fn an_unknown_field_of_a_session_snapshot_is_skipped() {
         let mut newer = encode(&SessionSnapshot::default());
         // Simulate a newer version by appending null for each optional field, then an unknown field.
-        newer[0] += 3;
-        newer.extend([0xf6, 0xf6, 1]);
+        newer[0] += 4;
+        newer.extend([0xf6, 0xf6, 0xf6, 1]);
         assert_eq!(decode(&newer), Ok(SessionSnapshot::default()));
     }
 }

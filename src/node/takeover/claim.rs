@@ -51,7 +51,7 @@ impl Reply for ClaimReply {
             has_session: !self.session.is_empty(),
             proxied: self.proxy.as_ref().map(|offer| Epoch(offer.epoch)),
             dispatched: self.in_room.then_some(self.last_sequence),
-            reached: self.reached,
+            reached: self.reached.max(self.last_sequence),
         }
     }
 }
@@ -284,7 +284,7 @@ impl Claims for Takeover {
             proxy = None;
         }
         ClaimReply {
-            served,
+            served: served || self.store.has_unrecorded_restore(&sid),
             proxy,
             ..self.local_reply(&room, &sid)
         }
@@ -294,6 +294,34 @@ impl Claims for Takeover {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the session snapshot, `last_sequence` and `acknowledged` of a claim with these replies.
+    fn outcome(replies: &[ClaimReply]) -> (Vec<u8>, u32, u32) {
+        let nodes = (1..=3).map(flotilla_model::fixture::node);
+        let mut state = flotilla_model::State::default();
+        for node in nodes {
+            state.nodes.insert(node.id, node.into());
+        }
+        let moved = Move {
+            epoch: Epoch(7),
+            previous: Epoch(6),
+            replaced: None,
+        };
+        let sources = (1..=3).map(|id| (NodeId(id), Link::Connected(None)));
+        let mut claimant = Claimant::new(Instant::now(), moved, &state, sources);
+        for (id, reply) in (1..).zip(replies) {
+            claimant.handle_reply(NodeId(id), Some(reply.clone()), &ClaimReply::default());
+        }
+        let outcome = claimant.finish(ClaimReply::default());
+        (
+            outcome
+                .session
+                .map(|one| one.session.to_vec())
+                .unwrap_or_default(),
+            outcome.last_sequence,
+            outcome.acknowledged,
+        )
+    }
 
     #[test]
     fn new_home_picks_the_newest_snapshot_and_lowest_data_message_number_that_nodes_report() {
@@ -309,7 +337,9 @@ mod tests {
             reply(5, "new", true, 9),
             reply(6, "", false, 2),
         ];
-        assert_eq!(newest_session(&replies), Some(&b"new"[..]));
+        let last_sequence = |replies: &[ClaimReply]| outcome(replies).1;
+        let acknowledged = |replies: &[ClaimReply]| outcome(replies).2;
+        assert_eq!(outcome(&replies).0, b"new");
         assert_eq!(last_sequence(&replies), 7);
         assert_eq!(acknowledged(&replies), 7);
         let standby = |reached| ClaimReply {

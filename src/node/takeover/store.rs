@@ -52,6 +52,8 @@ struct Entry {
     credits: [Option<Box<Credits>>; 2],
     /// Set while a shard keeps the client's path to this node open.
     reservation: Option<Reservation>,
+    /// The epoch for which this node last used a reservation.
+    restored: Option<Epoch>,
 }
 
 /// A request to forward a client's packets to its new home. The forwarding may already have
@@ -121,8 +123,27 @@ impl Store {
     #[must_use]
     pub fn put_local(&self, now: Instant, mut checkpoint: proto::Checkpoint) -> proto::Checkpoint {
         let last = self.checkpoint(&ParticipantSid(checkpoint.sid.clone()));
-        let last = last.filter(|last| last.parts.epoch == checkpoint.epoch);
-        checkpoint.number = last.map_or(0, |last| last.parts.number) + 1;
+        let last = last.unwrap_or_default().parts;
+        if last.epoch == checkpoint.epoch {
+            checkpoint.number = last.number + 1;
+        } else {
+            checkpoint.number = 1;
+            // A connection reports its descriptions only when they change, and a new epoch deletes the stored ones.
+            for (new, old) in [
+                (
+                    &mut checkpoint.publisher_descriptions,
+                    last.publisher_descriptions,
+                ),
+                (
+                    &mut checkpoint.subscriber_descriptions,
+                    last.subscriber_descriptions,
+                ),
+            ] {
+                if new.is_empty() {
+                    *new = old;
+                }
+            }
+        }
         self.put(now, checkpoint.clone());
         checkpoint
     }
@@ -312,10 +333,23 @@ impl Store {
     ) -> Option<Reservation> {
         let mut entries = self.lock();
         let entry = entries.get_mut(sid)?;
-        entry
-            .reservation
-            .take()
-            .filter(|_| entry.claim.is_none_or(|(claimed, _)| claimed <= epoch))
+        let reservation = entry.reservation.take()?;
+        if entry.claim.is_some_and(|(claimed, _)| claimed > epoch) {
+            return None;
+        }
+        entry.restored = Some(epoch);
+        Some(reservation)
+    }
+
+    /// Returns whether this node has continued the streams under an epoch that has no checkpoint yet.
+    pub(super) fn has_unrecorded_restore(&self, sid: &ParticipantSid) -> bool {
+        self.lock().get(sid).is_some_and(|entry| {
+            entry.restored
+                > entry
+                    .checkpoint
+                    .as_ref()
+                    .map(|stored| Epoch(stored.parts.epoch))
+        })
     }
 }
 
@@ -346,6 +380,8 @@ impl StoredCheckpoint {
             // Connection snapshots are invalid in a new epoch.
             parts.publisher.clear();
             parts.subscriber.clear();
+            parts.publisher_descriptions.clear();
+            parts.subscriber_descriptions.clear();
             self.received_at = [None; 2];
             self.unneeded_since = None;
         }

@@ -59,6 +59,11 @@ impl Channels {
         }
     }
 
+    /// Whether any channel to the client has opened.
+    pub(super) fn is_open(&self) -> bool {
+        self.queues.iter().any(|queue| queue.open)
+    }
+
     fn queue(&mut self, channel: Channel) -> &mut Queue {
         let [reliable, lossy, data_track] = &mut self.queues;
         match channel {

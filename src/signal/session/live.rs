@@ -29,7 +29,7 @@ use super::takeover::socketless::Socketless;
 use super::takeover::sync::Unsynced;
 use super::update::LastSent;
 use super::viewer::Introduced;
-use super::{CommitError, Input, blobs, leave, negotiate, publish, subscribe};
+use super::{CommitError, Exchanges, Input, blobs, leave, negotiate, publish, subscribe};
 use crate::data::DataOut;
 use crate::media;
 
@@ -73,7 +73,11 @@ pub(super) struct Live {
     pub(super) media_closed: bool,
     /// Whether the primary peer connection works.
     pub(super) is_media_connected: bool,
+    pub(super) is_publisher_connected: bool,
     pub(super) socketless: Option<Socketless>,
+    pub(super) exchanges: Exchanges,
+    /// Deadline for a reattached client to reach this node.
+    pub(super) path_by: Option<Instant>,
     /// Time of the client's last resume.
     pub(super) resumed_at: Option<Instant>,
     /// Time at which this draining node asks the client to resume elsewhere. The request is
@@ -124,6 +128,9 @@ impl Live {
             media_closed: false,
             is_media_connected: false,
             socketless: None,
+            is_publisher_connected: false,
+            exchanges: Exchanges::default(),
+            path_by: None,
             trickles: false,
             resource: None,
             resumed_at: None,
@@ -221,8 +228,9 @@ impl Live {
                 id,
                 sdp,
                 mid_to_track,
-                target: _,
+                target,
             } => {
+                self.exchanges.answer(target, &sdp);
                 self.fallback.expect_check(now);
                 self.send_answer(core, id, sdp, mid_to_track);
             }
@@ -230,8 +238,9 @@ impl Live {
                 id,
                 sdp,
                 mid_to_track,
-                target: _,
+                target,
             } => {
+                self.exchanges.offer(target, &sdp);
                 self.fallback.expect_check(now);
                 negotiate::send_offer(core, id, sdp, mid_to_track);
             }
@@ -419,6 +428,9 @@ impl Live {
     }
 
     fn handle_change(&mut self, core: &mut Core, now: Instant, change: &RoomEvent) -> Flow {
+        if self.socketless.is_some() && self.needs_signalling(core, change) {
+            self.prompt_resume_soon(core);
+        }
         match change {
             RoomEvent::Created(_)
             | RoomEvent::Closed(_)
@@ -510,13 +522,7 @@ impl Live {
         if publisher.sid == core.sid {
             self.handle_own_track(core, track);
         }
-        if publisher.sid != core.sid
-            && track.announced
-            && before.is_none_or(|before| !before.announced)
-            && self.me.permission.can_subscribe
-        {
-            self.prompt_resume_soon(core);
-        }
+
         if track.announced && before.is_none_or(|before| is_visible_change(before, track)) {
             self.notify(core, publisher);
         }
@@ -597,6 +603,7 @@ impl Live {
             Some(self.refresh_at),
             self.resume_by,
             self.activate_by,
+            self.path_by,
             self.socketless.and_then(|one| one.prompt_at),
             self.unsynced.and_then(Unsynced::deadline),
             self.drain_at,
@@ -647,6 +654,7 @@ impl Live {
             self.flush_reorder_buffer(core);
         }
         self.prompt_resume_if_due(core);
+        self.check_path_if_due(core);
         self.send_delayed(core);
         self.send_offer_if_due(core);
         self.flush_updates(core, now);

@@ -55,6 +55,7 @@ impl Live {
             // it. LiveKit's Go SDK may send `SyncState` only after the connections are established.
 
             self.create_peers(core, None);
+            self.exchanges.offer(Target::Publisher, &offer.sdp);
             core.media(media::Command::Offer {
                 target: Target::Publisher,
                 id: offer.id,
@@ -89,6 +90,7 @@ impl Live {
             core.discards.malformed_descriptions += 1;
             return;
         }
+        self.exchanges.answer(Target::Subscriber, &answer.sdp);
         core.media(media::Command::Answer {
             target: Target::Subscriber,
             id: answer.id,
@@ -117,6 +119,7 @@ impl Live {
 
     pub(super) fn handle_connected(&mut self, core: &mut Core, target: Target) {
         self.fallback.handle_connected(target);
+        self.is_publisher_connected |= target == Target::Publisher;
         self.qualities
             .handle_connected(core, self.me.presence.moves > 0);
         self.media_closed &= target != core.primary();

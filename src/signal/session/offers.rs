@@ -47,6 +47,10 @@ impl Offers {
         self.held_until.get_or_insert(now + delay);
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.waiting.is_none()
+    }
+
     /// Cancels the delay set by [`Self::hold`].
     pub(super) const fn release(&mut self) {
         self.held_until = None;

@@ -253,6 +253,12 @@ impl Proposals {
         all.any(|proposal| matches!(proposal.purpose, Purpose::StoreDataBlob(..)))
     }
 
+    /// Returns whether a change of a data track is queued or in flight.
+    pub(super) fn has_data_track(&self) -> bool {
+        let mut all = self.waiting.iter().chain(&self.in_flight);
+        all.any(|proposal| matches!(proposal.purpose, Purpose::DataTrack(_)))
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.in_flight.is_none()
     }

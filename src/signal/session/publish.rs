@@ -190,6 +190,10 @@ impl Published {
         self.tracks.contains_key(sid) || self.withdrawn.contains(sid)
     }
 
+    pub(super) fn are_committed(&self) -> bool {
+        self.tracks.values().all(|own| own.committed)
+    }
+
     pub(super) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }

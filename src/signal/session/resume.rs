@@ -114,6 +114,12 @@ impl Live {
 
     pub(super) fn resume(&mut self, core: &mut Core, now: Instant, resuming: Resuming) -> Flow {
         core.connected = true;
+        self.path_by = None;
+        let reattaches = resuming.parameters.reattaches;
+        if reattaches.is_some_and(|digest| !self.reattach(core, digest)) {
+            core.close_signal();
+            return Flow::Stay;
+        }
         self.resume_by = None;
         self.socketless = None;
         core.forwarder = resuming.parameters.forwarder;
@@ -142,12 +148,14 @@ impl Live {
         self.fallback
             .handle_resume(core, reconnect.map_or(0, |reconnect| reconnect.reason));
         // Send `ReconnectResponse` first, because clients ignore all messages that precede it.
-        core.reply(Message::Reconnect(proto::ReconnectResponse {
-            ice_servers: self.fallback.ice_servers(core),
-            client_configuration: Some(self.fallback.client_configuration()),
-            server_info: Some(convert::server_info(&core.config)),
-            last_message_seq: self.channels.last_sequence(),
-        }));
+        if reattaches.is_none() {
+            core.reply(Message::Reconnect(proto::ReconnectResponse {
+                ice_servers: self.fallback.ice_servers(core),
+                client_configuration: Some(self.fallback.client_configuration()),
+                server_info: Some(convert::server_info(&core.config)),
+                last_message_seq: self.channels.last_sequence(),
+            }));
+        }
         self.published.resend_changes(core);
         self.send_all_participants(core);
         self.send_room_update(core, now);
@@ -159,8 +167,10 @@ impl Live {
         if !core.peers_pending {
             self.subscribe_to_all(core);
         }
-        self.expect_sync_state(now);
-        core.media(media::Command::RestartIce);
+        if reattaches.is_none() {
+            self.expect_sync_state(now);
+            core.media(media::Command::RestartIce);
+        }
         if disconnect == Some(Disconnect::AfterMessages) {
             core.close_signal();
             self.wait_for_resume(now + core.config.resume_timeout);

@@ -4,6 +4,7 @@
 //! `reorder` buffers reliable data messages until other nodes have replayed the older ones.
 
 pub(super) mod adopt;
+pub(super) mod reattach;
 pub(super) mod rejoin;
 pub(super) mod reorder;
 pub(super) mod socketless;

@@ -53,14 +53,16 @@ class Agent:
             # Skip the SDK's own log output.
             if not line.startswith(b'{"kind"'):
                 continue
-            report = json.loads(line)
-            if report["kind"] == "event":
-                self.events.append(report)
-            elif report["kind"] == "stamps":
-                self.record((report["media"], report["sender"]), report["at"])
-            elif report["kind"] == "data":
-                self.last["data", report["sender"]] = report["at"][-1]
-                self.numbers.setdefault(report["sender"], []).extend(report["n"])
+            self.handle(json.loads(line))
+
+    def handle(self, report):
+        if report["kind"] == "event":
+            self.events.append(report)
+        elif report["kind"] == "stamps":
+            self.record((report["media"], report["sender"]), report["at"])
+        elif report["kind"] == "data":
+            self.last["data", report["sender"]] = report["at"][-1]
+            self.numbers.setdefault(report["sender"], []).extend(report["n"])
 
     def record(self, stream, times):
         self.first.setdefault(stream, times[0])
@@ -86,6 +88,12 @@ class Agent:
             return event
 
         return await until(found, 60, f"{name} of {self.identity}")
+
+    async def finish_any_resume(self, since):
+        """Waits for the end of a resume, if one begins within two seconds. A forwarded client may need none."""
+        await asyncio.sleep(2)
+        if self.named("reconnecting", since) or self.named("signal_reconnecting", since):
+            await self.event("reconnected", since)
 
     async def join(self, url, room):
         sent_at = await self.send("join", url=url, token=token(room, self.identity), hears=None, pause=50)

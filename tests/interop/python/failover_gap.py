@@ -157,11 +157,15 @@ def is_receiving(client, kind):
     return any(media == kind and at > now_ms() - 1000 for (media, _), at in client.last.items())
 
 
-def has_settled(pair):
-    """Returns whether a client has given up, or both have reconnected and receive media."""
+def has_signalling(client, may_reattach):
+    return client.named("reconnected") or (may_reattach and not client.named("reconnecting") + client.named("signal_reconnecting"))
+
+
+def has_settled(pair, may_reattach):
+    """Returns whether a client has given up, or both have signalling and receive media."""
     if any(client.named("disconnected") for client in pair):
         return True
-    return all(client.named("reconnected") and is_receiving(client, kind) for client in pair for kind in MEDIA)
+    return all(has_signalling(client, may_reattach) and is_receiving(client, kind) for client in pair for kind in MEDIA)
 
 
 def outcome(client):
@@ -194,7 +198,7 @@ async def measure(site, fault, timeout):
     unsettled_at = time.monotonic()
     while time.monotonic() < min(failed_at + timeout, unsettled_at + STEADY_SECONDS):
         await asyncio.sleep(0.1)
-        if not all(map(has_settled, pairs.values())):
+        if not all(has_settled(pair, route == ROUTES[1] and site.product != "livekit") for route, pair in pairs.items()):
             unsettled_at = time.monotonic()
     outcomes = {route: [outcome(client) for client in pair] for route, pair in pairs.items()}
     for client in clients:

@@ -128,11 +128,11 @@ async def on_standby(cluster, home, agents):
         yield
 
 
-async def resumed(agents, since):
+async def resumed(agents, since, may_reattach=False):
     for agent in agents:
-        # The oldest JavaScript SDK reports no resume, but its messages need one.
+        # The oldest JavaScript SDK reports no resume.
         if agent.identity != "old-chromium":
-            await agent.event("reconnected", since)
+            await (agent.finish_any_resume(since) if may_reattach else agent.event("reconnected", since))
     await wait_for_media(agents, "after the resume")
     for agent in agents:
         # The oldest SDKs do not number their messages, so no node can replay them.
@@ -184,6 +184,7 @@ def test_call_survives_a_freeze_on_default_settings(room):
             for agent in agents:
                 agent.longest_gaps.clear()
             async with on_standby(cluster, 1, agents):
+                await wait_for_media(agents, "before the resume", ["data"])
                 assert_no_resume(agents, since)
                 gaps = {(agent.identity, *stream): gap for agent in agents for stream, gap in agent.longest_gaps.items()}
                 print(gaps)
@@ -195,7 +196,7 @@ def test_call_survives_a_freeze_on_default_settings(room):
         asyncio.run(scenario(cluster, cluster.room_on(1, room)))
 
 
-def test_forwarded_client_resumes_and_libdatachannel_stream_continues(cluster, room, tmp_path):
+def test_forwarded_client_and_libdatachannel_stream_continue(cluster, room, tmp_path):
     room = cluster.room_on(1, room)
 
     async def scenario():
@@ -204,7 +205,7 @@ def test_forwarded_client_resumes_and_libdatachannel_stream_continues(cluster, r
                 await plays(anna, "obs")
                 standby = await await_standby(cluster, 2)
                 with cluster.node(1).frozen():
-                    await until(lambda: anna.named("reconnected"), 20, "the forwarded client resumes")
+                    await until(lambda: standby.log.read_text().count(RESTORED) == 2, 20, "the standby restores both sessions")
                     await plays(anna, "obs")
                 await until(cluster.node(1).healthy, 20, "the node returns")
                 await plays(anna, "obs")
@@ -228,13 +229,13 @@ def test_call_survives_two_silent_failures(cluster, room, names, connections):
     async def scenario():
         async with call(cluster, room, *names) as agents:
             start = now_ms()
-            for _ in range(2):
+            for is_second in (False, True):
                 await await_standby(cluster, connections)
                 since = now_ms()
                 (home,) = set(cluster.homes(room).values())
                 async with on_standby(cluster, home, agents):
                     assert_undisturbed(agents, start)
-                await resumed(agents, since)
+                await resumed(agents, since, may_reattach=is_second)
                 await until(cluster.node(home).healthy, 20, "the node returns")
 
     asyncio.run(scenario())
@@ -294,15 +295,16 @@ def test_media_continues_after_a_restart_of_the_standby(cluster, room):
 @pytest.mark.long
 @pytest.mark.parametrize("browser", ["chromium", "firefox"])
 @pytest.mark.alone("uses a browser")
-def test_forwarded_browser_resumes_while_its_home_is_frozen(cluster, room, browser):
+def test_only_firefox_resumes_when_the_home_of_forwarded_clients_is_frozen(cluster, room, browser):
     room = cluster.room_on(1, room)
 
     async def scenario():
         async with call(cluster, room, "python", browser, through=2) as agents:
             await await_standby(cluster, 2)
             since = now_ms()
-            with cluster.node(1).frozen():
-                await resumed(agents, since)
+            async with on_standby(cluster, 1, agents):
+                await resumed(agents, since, may_reattach=True)
+                assert all(bool(agent.named("reconnected")) == (agent.identity == "firefox") for agent in agents)
 
     asyncio.run(scenario())
 
@@ -468,9 +470,8 @@ def test_tracks_that_are_muted_during_four_failures_play_again(cluster, room):
                 home, since = cluster.node(cluster.homes(room)["python"]), now_ms()
                 with home.frozen():
                     await asyncio.sleep(4)
-                await agents[0].event("reconnected", since)
+                await agents[0].finish_any_resume(since)
                 await until(home.healthy, 20, "the node returns")
-            # A node does not repeat an unmute. Data messages show that the publisher has resumed too.
             await wait_for_media(agents, "after the last resume", ["data"])
             await set_muted(False)
             await wait_for_media(agents, "after the unmute")

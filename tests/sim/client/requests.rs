@@ -63,7 +63,7 @@ impl Client {
             datachannel_receive_states: self
                 .received
                 .iter()
-                .filter(|_| self.sdk != Sdk::Go)
+                .take(if self.sdk == Sdk::Go { 0 } else { usize::MAX })
                 .map(|(sid, last)| proto::DataChannelReceiveState {
                     publisher_sid: sid.0.clone(),
                     last_seq: *last,

@@ -113,6 +113,17 @@ impl Engine {
         self.advance(now, id);
     }
 
+    pub(crate) fn continue_negotiation(&mut self, now: Instant, id: PeerId) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        peer.withheld = None;
+        peer.negotiation.unpause(now);
+        peer.transport.keep_ice_session();
+        self.checkpoint_soon(now, id);
+        self.advance(now, id);
+    }
+
     /// Passes a restored connection to its session. Returns `params` if no connection was restored.
     pub(crate) fn adopt_peer(
         &mut self,

@@ -117,6 +117,21 @@ impl Negotiation {
         self.outstanding = None;
     }
 
+    /// Ends the suspension without an ICE restart. Negotiates only if the client lacks something.
+    pub fn unpause(&mut self, now: Instant) {
+        self.awaiting_resume = false;
+        let unsent = self
+            .sections
+            .iter()
+            .filter_map(|section| match &section.slot {
+                Slot::Bound(one) if !one.is_negotiated => Some(one.track.clone()),
+                _ => None,
+            });
+        for track in unsent.collect::<Vec<_>>() {
+            self.renew_ssrcs(now, &track);
+        }
+    }
+
     /// Keeps the restored media sections reserved for a short time, in which the session subscribes again.
     pub fn expect_subscriptions(&mut self, now: Instant) {
         self.resubscribe_deadline = Some(now + RESUBSCRIBE_TIMEOUT);
@@ -144,7 +159,11 @@ impl Negotiation {
             return;
         }
         for (index, ours) in offer.sections.into_iter().enumerate().skip(known) {
-            let msid = ours.msid.clone().filter(|_| ours.direction.sends());
+            let msid = if ours.direction.sends() {
+                ours.msid.clone()
+            } else {
+                None
+            };
             self.sections.push(offered_section(ours));
             self.restore_assignment(index, msid, rng);
         }

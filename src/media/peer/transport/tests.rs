@@ -503,7 +503,7 @@ fn restored_transport_refuses_to_encrypt_rtp_for_ssrcs_used_before_the_takeover(
     assert_eq!(snapshot.sent(), [77]);
     assert_eq!(snapshot.local_fingerprint(), plan_fingerprint());
     let bytes = encode(&snapshot);
-    assert!(bytes.len() < 250, "{}", bytes.len());
+    assert!(bytes.len() < 260, "{}", bytes.len());
     let snapshot = decode(&bytes).expect("reads");
 
     let skip = Skip {

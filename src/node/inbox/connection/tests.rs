@@ -52,6 +52,7 @@ fn config(unread_bytes_max: usize, unread_memory: Budget) -> SocketConfig {
         silence_max: Duration::from_secs(60),
         unread_bytes_max,
         omits_close_frame: false,
+        confirms: false,
         unread_memory,
         metrics: Metrics::new(NodeId(1)).expect("metrics"),
     }

@@ -1,12 +1,12 @@
 //! Tests of the takeover store: merging, expiry and staleness of checkpoints and `ProxyOffer`s.
 
 use flotilla_control::fixture::World;
+use flotilla_control::takeover::claim::Reply as _;
 use flotilla_control::takeover::{Trigger, choose_mode};
 use flotilla_model::command::Command;
 use flotilla_model::fixture;
 
 use super::*;
-use crate::takeover::claim::checkpoints;
 
 fn sid() -> ParticipantSid {
     "PA_a".into()
@@ -69,7 +69,11 @@ fn takeover_uses_the_newest_checkpoint_when_the_standby_has_changed() {
             replaced: None,
             proxied: None,
         };
-        let decision = choose_mode(Epoch(7), trigger, &checkpoints(&replies));
+        let decision = choose_mode(
+            Epoch(7),
+            trigger,
+            &replies.each_ref().map(|one| one.report().checkpoint),
+        );
         replies[decision.checkpoint.expect("both have keys")].clone()
     };
     for stores in [[&standby, &former], [&former, &standby], [&home, &former]] {
@@ -138,4 +142,19 @@ fn peer_connection_state_is_handed_over_once_and_only_to_the_node_that_claimed_i
     store.put_offer(now, &sid, NodeId(2), offer());
     claim(3);
     assert_eq!((take(2), take(3)), (None, None), "the last claim wins");
+}
+
+#[test]
+fn new_epoch_keeps_descriptions_only_if_the_home_is_the_same() {
+    let now = Instant::now();
+    let [home, standby] = [1, 2].map(|id| Store::new(NodeId(id)));
+    let first = proto::Checkpoint {
+        publisher_descriptions: "sdp".into(),
+        ..checkpoint(5, "keys", "")
+    };
+    standby.put(now, home.put_local(now, first));
+    standby.put(now, home.put_local(now, checkpoint(6, "keys", "")));
+    assert_eq!(&reply(&standby).descriptions[..], b"sdp");
+    standby.put(now, checkpoint(7, "keys of another home", ""));
+    assert!(reply(&standby).descriptions.is_empty());
 }

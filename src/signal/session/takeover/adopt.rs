@@ -249,6 +249,11 @@ impl Adoption {
         self.resuming = resuming;
     }
 
+    /// Whether the client itself waits for a response to its resume.
+    const fn is_resumed(&self, core: &Core) -> bool {
+        core.connected && self.resuming.parameters.reattaches.is_none()
+    }
+
     /// Whether the client's media may already depend on this session.
     pub(in crate::session) const fn may_be_restored(&self) -> bool {
         self.is_standby || self.claiming
@@ -395,7 +400,7 @@ impl Adoption {
                 epoch: me.epoch,
                 replaced,
             });
-        } else if !is_ours && !core.connected {
+        } else if !is_ours && !self.is_resumed(core) {
             return Flow::End(LeaveReason::Unknown);
         } else if !is_ours && !core.proposals.has(&Purpose::Adopt) {
             self.retry_rehome(core);
@@ -437,7 +442,8 @@ impl Adoption {
             }
             Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
             Input::Claimed(claimed)
-                if !core.connected && !(claimed.has_checkpoint && claimed.restored.is_some()) =>
+                if !self.is_resumed(core)
+                    && !(claimed.has_checkpoint && claimed.restored.is_some()) =>
             {
                 return Ok(Flow::End(LeaveReason::Unknown));
             }
@@ -473,7 +479,11 @@ impl Adoption {
         let starts_at_once = claimed.has_checkpoint && (restored.is_some() || !core.single);
         live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
         live.reorder_buffer = Some(ReorderBuffer::new(now));
-        let flow = match (core.kind.has_signalling(), core.connected) {
+        let restored = restored.unwrap_or_default();
+        live.exchanges = restored.exchanges;
+        let reattaches = core.connected && !self.is_resumed(core);
+        core.connected &= !reattaches;
+        let mut flow = match (core.kind.has_signalling(), core.connected) {
             (false, _) => live.continue_resource(core, now),
             (true, true) => live.resume(core, now, self.resuming.clone()),
             (true, false) => Flow::Stay,
@@ -484,7 +494,10 @@ impl Adoption {
         if !core.connected {
             live.run_socketless(core);
         }
-        live.compare_restored_tracks(core, restored.unwrap_or_default());
+        live.compare_restored_tracks(core, restored);
+        if reattaches {
+            flow = live.resume(core, now, self.resuming.clone());
+        }
         live.confirm_presence(core);
         Err((Box::new(live), flow))
     }

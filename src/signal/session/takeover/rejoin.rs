@@ -35,11 +35,10 @@ pub fn may_rejoin(claims: &Claims, participant: &Participant) -> bool {
 /// Returns the subscriptions that outlive a rejoin. LiveKit's SIP worker takes an unchanged sid for
 /// a resume, and does not subscribe again.
 pub(in crate::session) fn kept_subscriptions(former: &Participant) -> BTreeMap<TrackSid, bool> {
-    let kept = former
-        .subscriptions
-        .explicit
-        .iter()
-        .filter(|_| former.kind == Kind::Sip as i32);
+    if former.kind != Kind::Sip as i32 {
+        return BTreeMap::new();
+    }
+    let kept = former.subscriptions.explicit.iter();
     kept.map(|(track, wanted)| (track.clone(), *wanted))
         .collect()
 }

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_model::event::RoomEvent;
 use livekit_protocol::client_info::Sdk;
 
 use crate::media::{self, Target, Withheld};
@@ -39,11 +40,36 @@ impl Live {
             prompt_at: Some(core.now + PROMPT_DELAY_MAX),
         });
         // These SDKs resume when ICE is merely disconnected, so the prompt costs them no media.
-        if matches!(Sdk::try_from(core.sdk), Ok(Sdk::Swift | Sdk::Flutter)) {
+        let is_free = matches!(Sdk::try_from(core.sdk), Ok(Sdk::Swift | Sdk::Flutter));
+        if is_free || self.me.moves_to.is_some() {
             self.prompt_resume_soon(core);
         }
         if !self.is_media_connected {
             self.wait_for_resume(core.now + core.config.resume_timeout);
+        }
+    }
+
+    /// Returns whether `change` is important enough to interrupt the client for a resume.
+    pub(in crate::session) fn needs_signalling(&self, core: &Core, change: &RoomEvent) -> bool {
+        let can_subscribe = self.me.permission.can_subscribe;
+        match change {
+            RoomEvent::ParticipantJoined(participant) => !participant.permission.hidden,
+            RoomEvent::ParticipantUpdated {
+                participant,
+                before,
+            } if participant.sid == core.sid => {
+                participant.permission != before.permission || participant.moves_to.is_some()
+            }
+            RoomEvent::ParticipantUpdated {
+                participant,
+                before,
+            } => can_subscribe && participant.data_tracks.len() > before.data_tracks.len(),
+            RoomEvent::TrackUpdated { before, .. } if before.announced => false,
+            RoomEvent::TrackPublished { publisher, track }
+            | RoomEvent::TrackUpdated {
+                publisher, track, ..
+            } => can_subscribe && track.announced && publisher.sid != core.sid,
+            _ => false,
         }
     }
 

@@ -130,7 +130,10 @@ impl Inbound {
             if follows_forwarded {
                 self.buffered.drop_below(data.tsn);
                 self.base = BaseTsn::Unaligned(data.tsn);
-            } else if let Some(lowest) = search.note(now, data.tsn, is_new, &self.buffered) {
+            } else if (is_new
+                || !search.is_probe(now, data.tsn, message_sequence(&data, chunk).is_some()))
+                && let Some(lowest) = search.note(now, data.tsn, is_new, &self.buffered)
+            {
                 self.base = BaseTsn::Unaligned(lowest);
             }
         }
@@ -468,5 +471,32 @@ impl TranslatedNumbers {
         let chunk = out.copy(chunk);
         wire::set_u32(chunk, Data::TSN_AT, self.tsn);
         wire::set_u16(chunk, Data::SSN_AT, self.ssn);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tail_loss_probe_does_not_skip_the_messages_before_it() {
+        let mut now = crate::test_epoch();
+        let mut inbound = Inbound::new(90, Some((1, 7)));
+        let mut receive = |tsn: u8, number: u8| {
+            let bytes = [
+                0, 3, 0, 19, 0, 0, 0, tsn, 0, 1, 0, number, 0, 0, 0, 53, 0x80, 1, number,
+            ];
+            now += Duration::from_millis(500);
+            inbound.handle_data(
+                now,
+                &wire::parse(&bytes).expect("a DATA chunk"),
+                &mut Packet::new(1),
+            );
+            inbound.offset()
+        };
+        assert_eq!(
+            [receive(101, 9), receive(101, 9), receive(100, 8)],
+            [None, None, Some(INITIAL_TSN - 100)]
+        );
     }
 }

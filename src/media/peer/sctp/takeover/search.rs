@@ -16,6 +16,8 @@ const BUFFERED_MAX: usize = 256;
 /// Maximum delay attributed to reordering. A chunk that arrives this long after a higher TSN counts
 /// as a retransmission. A lower value misclassifies reordering; a higher value delays recovery.
 const REORDER_WINDOW: Duration = Duration::from_millis(50);
+/// A repeat of the highest TSN within this time is a tail loss probe. libwebrtc's lowest RTO is 400 ms.
+const PROBE_WINDOW: Duration = Duration::from_millis(350);
 /// Maximum plausible distance between a client's TSN and the last acknowledged TSN in the takeover
 /// checkpoint.
 const AHEAD_MAX: u32 = 1 << 24;
@@ -91,6 +93,8 @@ pub(super) struct TsnSearch {
     /// Deadline for TSN gaps to close after an out-of-order chunk. If a gap remains, that chunk is
     /// treated as a retransmission.
     reorder_deadline: Option<Instant>,
+    /// The last TSN whose repeat was taken for a tail loss probe.
+    probed: Option<u32>,
 }
 
 impl TsnSearch {
@@ -99,6 +103,7 @@ impl TsnSearch {
             floor,
             highest: None,
             reorder_deadline: None,
+            probed: None,
         }
     }
 
@@ -106,6 +111,15 @@ impl TsnSearch {
     /// checkpoint.
     pub(super) const fn is_plausible(&self, tsn: u32) -> bool {
         is_before(self.floor, tsn) && tsn.wrapping_sub(self.floor) <= AHEAD_MAX
+    }
+
+    /// Whether a duplicate may be a tail loss probe (RFC 8985 §7), with which Pion repeats its highest TSN once.
+    /// `lacks_earlier` says that the chunk's message number follows a gap.
+    pub(super) fn is_probe(&mut self, now: Instant, tsn: u32, lacks_earlier: bool) -> bool {
+        let is_suspect = self.highest.is_some_and(|(highest, at)| {
+            highest == tsn && (lacks_earlier || now < at + PROBE_WINDOW)
+        });
+        is_suspect && self.probed.replace(tsn) != Some(tsn)
     }
 
     /// Records the TSN of a chunk that was just buffered. The TSN must pass `is_plausible`, and

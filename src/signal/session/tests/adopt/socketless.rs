@@ -106,14 +106,23 @@ fn prompt_that_can_pause_a_connection_waits_for_a_new_track() {
         (Sdk::Js, None, None),
     ] {
         let (mut world, alice, _) = call(sdk);
+        let bob = world.join_default("bob");
         world.input(alice, Input::ForwarderLost);
         world.advance(Duration::from_secs(30));
         assert_eq!(withheld(&mut world, alice), at_once);
-        let bob = world.join_default("bob");
         world.publish(bob, microphone());
         world.advance(Duration::from_secs(1));
         assert_eq!(withheld(&mut world, alice), for_track);
     }
+}
+
+#[test]
+fn new_participant_prompts_a_resume() {
+    let (mut world, alice, _) = call(Sdk::Android);
+    world.input(alice, Input::ForwarderLost);
+    world.join_default("bob");
+    world.advance(Duration::from_secs(3));
+    assert!(withheld(&mut world, alice).is_some());
 }
 
 #[test]
@@ -171,5 +180,67 @@ fn resume_repeats_an_unmute_by_the_api_but_never_reverts_an_uncommitted_mute() {
         let is_unmuted =
             matches!(&world.clients[next].replies[1], Message::Mute(mute) if !mute.muted);
         assert_eq!(is_unmuted, is_committed);
+    }
+}
+
+#[test]
+fn forwarder_reattaches_only_a_client_with_the_restored_descriptions_and_a_working_path() {
+    for (answer, has_path) in [("new", true), ("old", true), ("new", false)] {
+        let mut world = World::new();
+        for id in [1, 2] {
+            let mut node = flotilla_model::fixture::node(id);
+            node.standby_addresses = vec![flotilla_model::cluster::ShardAddresses(
+                node.relay_addresses.clone(),
+            )];
+            world.command(Command::PutNode(node));
+        }
+        let alice = world.join(claims("alice"), client_of(Sdk::Android, ""));
+        let target = Target::Subscriber;
+        world.media(alice, CONNECTED);
+        world.media(
+            alice,
+            media::Event::Offer {
+                target,
+                id: 1,
+                sdp: "offer".into(),
+                mid_to_track: Default::default(),
+            },
+        );
+        assert_eq!(
+            world.clients[alice].session.reattach_digest(),
+            None,
+            "the offer is unanswered"
+        );
+        world.send_request(
+            alice,
+            ClientMessage::Answer(proto::SessionDescription {
+                r#type: "answer".into(),
+                sdp: "new".into(),
+                ..Default::default()
+            }),
+        );
+        let mut parameters = client_of(Sdk::Android, "");
+        parameters.reattaches = world.clients[alice].session.reattach_digest();
+        let mut restored = RestoredTracks::default();
+        restored.exchanges.offer(target, "offer");
+        restored.exchanges.answer(target, answer);
+        let next = world.restore_on_standby(alice, restored);
+        world.resume(next, parameters);
+        if has_path {
+            world.media(next, OPEN);
+        }
+        world.advance(Duration::from_secs(1));
+        let client = &world.clients[next];
+        assert_eq!(client.connected, answer == "new" && has_path);
+        assert!(matches!(
+            client.replies.first(),
+            None | Some(Message::Update(_))
+        ));
+        assert!(
+            !client
+                .media
+                .iter()
+                .any(|command| matches!(command, media::Command::RestartIce))
+        );
     }
 }
