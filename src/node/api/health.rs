@@ -1,7 +1,7 @@
 //! The health checks: `/livez` for supervisors, and `/readyz` and LiveKit's `/` for load balancers.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -10,6 +10,7 @@ use axum::response::Response;
 use axum::routing::any;
 use flotilla_model::cluster::NodeState;
 use flotilla_raft::Group;
+use tokio::sync::watch;
 
 use super::{ELECTION_WAIT_MAX, Shared, text};
 use crate::clock::wait_until;
@@ -20,34 +21,93 @@ pub(crate) const STARTING: &str = "this node is starting";
 /// The reason of a node that the leader has removed, until it restarts.
 pub(super) const REMOVED: &str =
     "this node was removed from the cluster, and joins again as a learner unless you stop it";
-/// How long a linearizable read counts as proof that this node replicates the log.
-const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(1);
-/// Timeout of that read, with the wait for a leader. After two seconds, HAProxy counts the node as dead.
+const NO_QUORUM: &str = "the region's group has no leader with a majority that this node reaches";
+/// Age from which a health check starts the next linearizable read.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(1);
+/// Age up to which a result answers health checks while the next read runs.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(4);
+/// How long such a check waits for that read. A load balancer takes a slow answer for a frozen node.
+const ANSWER_DELAY_MAX: Duration = Duration::from_millis(50);
+/// Timeout of that read, with the wait for a leader.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a node without a quorum waits to hear that it was removed. It delays the answer.
+/// How long a node without a quorum waits to hear that it was removed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// When a linearizable read last succeeded on this node.
+/// Whether this node replicates the log, as last found by a read in the background.
 #[derive(Default)]
-pub struct Confirmation(Mutex<Option<Instant>>);
+pub struct Confirmation(watch::Sender<Replication>);
+
+#[derive(Default)]
+struct Replication {
+    /// When the last read ended, and the reason if it failed.
+    last: Option<(Instant, Option<&'static str>)>,
+    is_reading: bool,
+}
 
 impl Confirmation {
-    /// Returns whether a quorum confirms the leader, and this node has applied its log. Waits for a
-    /// running election, because a load balancer would otherwise find no ready node.
-    pub(super) async fn replicates(&self, group: &Group) -> bool {
-        let deadline = tokio::time::Instant::now() + CONFIRMATION_TIMEOUT;
-        let confirmed_at = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if !wait_until(ELECTION_WAIT_MAX, || can_change(&group.status())).await {
-            return false;
+    /// Returns why this node does not replicate the log. Only a rare health check waits for a whole read.
+    async fn obstacle(&self, group: &Group) -> Option<&'static str> {
+        let last = self
+            .0
+            .borrow()
+            .last
+            .filter(|(at, _)| at.elapsed() < CONFIRMATION_LIFETIME);
+        if last.is_some_and(|(at, reason)| reason.is_none() && at.elapsed() < CONFIRMATION_INTERVAL)
+            && can_change(&group.status())
+        {
+            return None;
         }
-        if confirmed_at().is_some_and(|at| at.elapsed() < CONFIRMATION_LIFETIME) {
-            return true;
+        if self
+            .0
+            .send_if_modified(|known| !std::mem::replace(&mut known.is_reading, true))
+        {
+            let result = self.0.clone();
+            let group = group.clone();
+            tokio::spawn(async move {
+                let reason = confirm(&group).await;
+                result.send_replace(Replication {
+                    last: Some((Instant::now(), reason)),
+                    is_reading: false,
+                });
+            });
         }
-        let read = tokio::time::timeout_at(deadline, group.read()).await;
-        let is_confirmed = matches!(read, Ok(Ok(_)));
-        *confirmed_at() = is_confirmed.then(Instant::now);
-        is_confirmed
+        let wait = if last.is_some() {
+            ANSWER_DELAY_MAX
+        } else {
+            CONFIRMATION_LIFETIME
+        };
+        // Any change ends a read. The next one may have begun before this task runs.
+        let before = self.0.borrow().last;
+        let _ = tokio::time::timeout(
+            wait,
+            self.0
+                .subscribe()
+                .wait_for(|known| !known.is_reading || known.last != before),
+        )
+        .await;
+        self.0
+            .borrow()
+            .last
+            .map_or(Some(NO_QUORUM), |(_, reason)| reason)
     }
+}
+
+/// Waits for a running election, because a load balancer would otherwise find no ready node.
+async fn confirm(group: &Group) -> Option<&'static str> {
+    let deadline = tokio::time::Instant::now() + CONFIRMATION_TIMEOUT;
+    if wait_until(ELECTION_WAIT_MAX, || can_change(&group.status())).await
+        && matches!(
+            tokio::time::timeout_at(deadline, group.read()).await,
+            Ok(Ok(_))
+        )
+    {
+        return None;
+    }
+    Some(if was_removed(group).await {
+        REMOVED
+    } else {
+        NO_QUORUM
+    })
 }
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
@@ -104,12 +164,8 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         "the other nodes have declared this node lost"
     } else if state.regions.is_closed() {
         "this region is out of service; see `flotilla admin regions`"
-    } else if !shared.confirmation.replicates(&shared.group).await {
-        if was_removed(&shared.group).await {
-            REMOVED
-        } else {
-            "the region's group has no leader with a majority that this node reaches"
-        }
+    } else if let Some(reason) = shared.confirmation.obstacle(&shared.group).await {
+        reason
     } else if shared.sessions.shards.relay_health().is_isolated() {
         "no other node answers this node's relays; open the media UDP ports between the nodes"
     } else {

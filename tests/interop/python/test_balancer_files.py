@@ -14,8 +14,10 @@ import aiohttp
 import pytest
 from cluster import ROOT, Cluster, free_port
 from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
-from media import token
+from media import token, until
 from test_agents import BareWorker
+
+BUS = "127.0.0.1:6380"
 
 
 def adapt(name, changes):
@@ -36,7 +38,7 @@ def nginx(folder, port, nodes):
 def haproxy(folder, port, nodes):
     (folder / "combined.pem").write_text((folder / "cert.pem").read_text() + (folder / "key.pem").read_text())
     changes = {"bind :443": f"bind 127.0.0.1:{port}", "/etc/ssl/flotilla": str(folder), "/dev/log": "stderr"}
-    (folder / "config").write_text(adapt("haproxy.cfg", {**nodes, **changes}))
+    (folder / "config").write_text(adapt("haproxy.cfg", {BUS: f"127.0.0.1:{free_port()}", **nodes, **changes}))
     return ["haproxy", "-db", "-f", folder / "config"]
 
 
@@ -47,14 +49,14 @@ def caddy(folder, port, nodes):
     return ["caddy", "run", "--adapter", "caddyfile", "--config", folder / "config"]
 
 
-@pytest.fixture(params=[nginx, haproxy, caddy])
-def url(request, own_cluster, tmp_path):
-    """Starts a balancer in front of `own_cluster`, and yields its URL."""
-    subprocess.run([ROOT / "tests/certificate.sh", tmp_path, "DNS:localhost"], check=True, capture_output=True)
+@contextlib.contextmanager
+def balancing(program, cluster, folder, addresses):
+    """Starts a balancer in front of `cluster`, with further replaced `addresses`. Yields its URL."""
+    subprocess.run([ROOT / "tests/certificate.sh", folder, "DNS:localhost"], check=True, capture_output=True)
     port = free_port()
-    nodes = {f"10.0.0.{node.number}:7880": f"127.0.0.1:{node.port}" for node in own_cluster.nodes}
-    environment = {"HOME": str(tmp_path), "PATH": os.environ["PATH"] + ":/usr/sbin"}
-    trust = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    nodes = {f"10.0.0.{node.number}:7880": f"127.0.0.1:{node.port}" for node in cluster.nodes}
+    environment = {"HOME": str(folder), "PATH": os.environ["PATH"] + ":/usr/sbin"}
+    trust = ssl.create_default_context(cafile=folder / "ca.pem")
     trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
     def is_ready():
@@ -62,12 +64,18 @@ def url(request, own_cluster, tmp_path):
             return True
         return False
 
-    with subprocess.Popen(request.param(tmp_path, port, nodes), env=environment) as balancer:
+    with subprocess.Popen(program(folder, port, nodes | addresses), env=environment) as balancer:
         try:
             Cluster.wait(is_ready, 10, "the balancer answers")
             yield f"wss://localhost:{port}"
         finally:
             balancer.terminate()
+
+
+@pytest.fixture(params=[nginx, haproxy, caddy])
+def url(request, own_cluster, tmp_path):
+    with balancing(request.param, own_cluster, tmp_path, {}) as started:
+        yield started
 
 
 @pytest.mark.long
@@ -88,7 +96,7 @@ def test_call_behind_a_balancer_survives_a_graceful_stop_and_a_kill(url, own_clu
             node.process.send_signal(fault)
             # Behind nginx, a drain can take all of `drain.timeout`.
             await asyncio.to_thread(node.process.wait, 45)
-            await anna.event("reconnected", since)
+            await anna.finish_any_resume(since)
             await wait_for_media(clients, f"after {fault.name}")
             assert_undisturbed(clients, since)
             assert {one["sid"] for one in participants().values()} == sids
@@ -125,10 +133,11 @@ def test_call_behind_a_balancer_survives_a_freeze(request, url, own_cluster, roo
                     await asyncio.gather(*(join(http, f"guest-{number}") for number in range(6)))
             await wait_for_media(clients, "during the freeze", ("audio", "video"))
             if balancer is not nginx:
-                began = [(await client.event("reconnecting", since))["at"] - since for client in clients]
+                # Only the client whose socket is on the frozen node must resume.
+                began = await until(lambda: [one["at"] - since for client in clients for one in client.named("reconnecting")], 30, "a resume")
                 print(f"the resumes began after {began} ms")
                 # Without a reset, the ping timeout takes at least 10 s.
-                assert balancer is not haproxy or max(began) < 9000
+                assert balancer is not haproxy or max(began) < 3000
                 await wait_for_media(clients, "after the resume")
                 assert_undisturbed(clients, since)
         await asyncio.gather(*(client.end() for client in clients))
@@ -147,3 +156,59 @@ def test_balancer_keeps_the_connections_of_a_node_that_is_not_ready(url, own_clu
             assert None in outcomes and not own_cluster.node(1).healthy()
 
     asyncio.run(scenario())
+
+
+@pytest.mark.long
+@pytest.mark.alone("loads every core")
+def test_haproxy_resets_only_the_clients_and_workers_of_a_frozen_node(room, tmp_path):
+    password = "the password of the workers"
+    bus_port = free_port()
+
+    async def command(connection, *words):
+        reader, writer = connection
+        writer.write((f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)).encode())
+        assert (await reader.readline()).startswith(b"+")
+
+    async def ping(worker):
+        await worker.send(ping={"timestamp": 1})
+        await worker.expect("pong")
+
+    async def join_repeatedly(http, cluster, number, end):
+        address = f"{cluster.url(1)}/rtc?protocol=16&access_token={token(cluster.room_on(1, room), f'guest-{number}')}"
+        while time.monotonic() < end:
+            with contextlib.suppress(aiohttp.WSServerHandshakeError):
+                async with http.ws_connect(address) as line:
+                    await line.receive()
+
+    async def scenario(cluster, url):
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=False)) as http:
+            workers = [await BareWorker().register(http, url, agent_name=room) for _ in cluster.nodes]
+            buses = [await asyncio.open_connection("127.0.0.1", bus_port) for _ in cluster.nodes]
+            for bus in buses:
+                await command(bus, "AUTH", password)
+
+            async def count_resets():
+                async with asyncio.timeout(3):
+                    outcomes = await asyncio.gather(*map(ping, workers), *(command(bus, "PING") for bus in buses), return_exceptions=True)
+                return sum(outcome is not None for outcome in outcomes)
+
+            for node in cluster.nodes * 8:
+                with node.frozen():
+                    await asyncio.sleep(0.3)
+                assert await count_resets() == 0, "after a stall"
+            hogs = [await asyncio.create_subprocess_exec("timeout", "10", "sha1sum", "/dev/zero") for _ in range(4 * os.cpu_count())]
+            await asyncio.gather(*(join_repeatedly(http, cluster, number, time.monotonic() + 10) for number in range(40)))
+            await asyncio.gather(*(hog.wait() for hog in hogs))
+            assert await count_resets() == 0, "under load"
+            # The other nodes must answer their checks during the election.
+            with cluster.node(cluster.leader()).frozen():
+                began = time.monotonic()
+                assert await count_resets() == 2
+                print(f"HAProxy reset the connections after {time.monotonic() - began:.1f} s")
+                await asyncio.sleep(3)
+                assert await count_resets() == 2
+
+    with Cluster.running(settings={"worker_bus": {"password": password}}, default_settings=True) as cluster:
+        addresses = {f"10.0.0.{node.number}:6379": node.bus_address for node in cluster.nodes} | {BUS: f"127.0.0.1:{bus_port}"}
+        with balancing(haproxy, cluster, tmp_path, addresses) as started:
+            asyncio.run(scenario(cluster, started))
