@@ -4,7 +4,7 @@
 #   setup.sh python   the Python SDK and pytest, inside the repository
 #   setup.sh sdks     all Python and JavaScript SDKs, inside the repository
 #   setup.sh system   Debian packages for `make test-system`; needs root if one is missing
-#   setup.sh long     additional Debian packages and an S3 server for `make test-long`; needs root and micromamba
+#   setup.sh long     additional Debian packages, OkHttp and an S3 server for `make test-long`; needs root and micromamba
 #   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -76,6 +76,18 @@ install_other_sdks() {
   done
 }
 
+# LiveKit's Android SDK uses OkHttp 4, and Debian has only version 3.
+install_okhttp() {
+  local artifacts=(com.squareup.okhttp3:okhttp:4.12.0 com.squareup.okio:okio-jvm:3.6.0 org.jetbrains.kotlin:kotlin-stdlib:1.8.21)
+  grep -qsxF "${artifacts[*]}" "$venv/okhttp/installed" && return
+  echo "installing ${artifacts[*]} into $venv/okhttp"
+  rm -rf "$venv/okhttp"
+  for artifact in "${artifacts[@]}"; do
+    mvn --batch-mode --quiet dependency:copy -Dartifact="$artifact" -DoutputDirectory="$PWD/$venv/okhttp"
+  done
+  echo "${artifacts[*]}" >"$venv/okhttp/installed"
+}
+
 install_s3_server() {
   local version=4.18
   compgen -G "$venv/seaweedfs/conda-meta/seaweedfs-$version-*" >/dev/null && return
@@ -101,8 +113,10 @@ for part in "${@:?name python, sdks, system, long or bench}"; do
       redis-server:redis-server prometheus:prometheus
     ;;
   long)
-    install_packages nginx:nginx haproxy:haproxy caddy:caddy faketime:faketime turnserver:coturn
+    install_packages nginx:nginx haproxy:haproxy caddy:caddy faketime:faketime turnserver:coturn \
+      javac:default-jdk-headless mvn:maven
     install_python_sdk
+    install_okhttp
     install_s3_server
     ;;
   bench) install_packages etcd:etcd-server ethtool:ethtool haproxy:haproxy redis-server:redis-server ;;

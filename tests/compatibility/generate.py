@@ -54,7 +54,7 @@ A row without a passing test says "no". A row without an SDK is proven only by F
 
 Chromium and Firefox run `livekit-client`. Agents is `livekit-agents` or `@livekit/agents`.
 The [README](../README.md) has the versions.
-No mobile SDK was run. Takeovers have known faults with the [mobile and Go SDKs](takeover.md#mobile-and-go-sdks).
+No mobile SDK was run. [failures.md](failures.md) has each SDK's limits in a takeover.
 Go suite means the integration tests of LiveKit's server 1.13.6, of which {passed} of {count} pass (`make livekit-suite`).
 """
 

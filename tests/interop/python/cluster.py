@@ -137,6 +137,8 @@ class Node:
             config["rtc"].update(shards=self.shards, udp_port=f"{self.udp_port}-{self.udp_port + self.shards - 1}")
         if "worker_bus" in settings:
             config["worker_bus"] = {"bind": self.bus_address, **settings["worker_bus"]}
+        if "turn" in settings:
+            config["turn"] = {"udp_port": free_port(socket.SOCK_DGRAM), **settings["turn"]}
         if self.metrics_port:
             config["prometheus"] = {"port": self.metrics_port}
         # Write the YAML configuration as JSON, which is a subset of YAML.
