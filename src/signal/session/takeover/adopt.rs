@@ -442,8 +442,8 @@ impl Adoption {
             }
             Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
             Input::Claimed(claimed)
-                if !self.is_resumed(core)
-                    && !(claimed.has_checkpoint && claimed.restored.is_some()) =>
+                if !(self.is_resumed(core)
+                    || claimed.has_checkpoint && claimed.restored.is_some()) =>
             {
                 return Ok(Flow::End(LeaveReason::Unknown));
             }
