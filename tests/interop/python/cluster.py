@@ -24,6 +24,12 @@ ADMIN_TOKEN = "interop admin token"
 LOAD_TOLERANT = {"cluster": {"failure_detection": "2s"}, "limit": {"shard_load_percent": 0, "commit_delay": "0s"}}
 
 
+def freeze(process):
+    """Suspends a child process, and waits for that. On a busy machine its threads run on for milliseconds after SIGSTOP."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+
 def binary():
     """Returns the path of the binary under test: FLOTILLA_BIN, or the development build."""
     chosen = os.environ.get("FLOTILLA_BIN")
@@ -165,7 +171,7 @@ class Node:
     @contextlib.contextmanager
     def frozen(self):
         """Suspends the process with SIGSTOP, so that its connections stay open and silent."""
-        self.process.send_signal(signal.SIGSTOP)
+        freeze(self.process)
         try:
             yield
         finally:

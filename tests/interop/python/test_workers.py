@@ -13,7 +13,7 @@ import threading
 
 import pytest
 from backend import server_api
-from cluster import CLUSTER_SECRET, Cluster, free_port
+from cluster import CLUSTER_SECRET, Cluster, free_port, freeze
 from livekit import api
 from media import KEY, SECRET, Client
 from redis_servers import PASSWORD, Redis
@@ -124,11 +124,11 @@ class Harness:
 
     def freeze(self, index):
         self.frozen = self.nodes[index].process
-        self.frozen.send_signal(signal.SIGSTOP)
+        freeze(self.frozen)
 
     def freeze_redis(self):
         self.frozen = self.redis.servers[0].process
-        self.frozen.send_signal(signal.SIGSTOP)
+        freeze(self.frozen)
 
     def thaw(self):
         self.frozen.send_signal(signal.SIGCONT)
