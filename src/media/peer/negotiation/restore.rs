@@ -159,16 +159,20 @@ impl Negotiation {
             return;
         }
         for (index, ours) in offer.sections.into_iter().enumerate().skip(known) {
-            let msid = if ours.direction.sends() {
-                ours.msid.clone()
-            } else {
-                None
-            };
-            self.sections.push(offered_section(ours));
-            self.restore_assignment(index, msid, rng);
+            self.restore_offered_section(index, ours, rng);
         }
         self.expect_subscriptions(now);
         self.restart(now);
+    }
+
+    fn restore_offered_section(&mut self, index: usize, ours: sdp::Section, rng: &mut impl Rng) {
+        let msid = if ours.direction.sends() {
+            ours.msid.clone()
+        } else {
+            None
+        };
+        self.sections.push(offered_section(ours));
+        self.restore_assignment(index, msid, rng);
     }
 
     /// Returns the subscribed tracks that have an SDP media section, with their msid stream ids.
@@ -203,13 +207,7 @@ impl Negotiation {
         self.sections.clear();
         for (index, ours) in offer.sections.into_iter().enumerate() {
             let theirs = answer.section(&ours.mid, index);
-            let msid = if ours.direction.sends() {
-                ours.msid.clone()
-            } else {
-                None
-            };
-            self.sections.push(offered_section(ours));
-            self.restore_assignment(index, msid, rng);
+            self.restore_offered_section(index, ours, rng);
             if let Some(theirs) = theirs {
                 self.apply_answered_section(now, index, theirs);
             }
