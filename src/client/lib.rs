@@ -394,7 +394,22 @@ impl Client {
     /// # Errors
     /// Fails if the channel does not open within ten seconds or the session has ended.
     pub async fn send(&self, payload: &[u8], topic: &str, reliable: bool) -> Result<()> {
-        self.channels.send(payload, topic, reliable).await
+        let user = proto::UserPacket {
+            payload: payload.to_vec(),
+            topic: Some(topic.to_owned()),
+            ..Default::default()
+        };
+        self.channels
+            .send(proto::data_packet::Value::User(user), Vec::new(), reliable)
+            .await
+    }
+
+    /// Sends a reliable packet, such as a part of an RPC, to one participant.
+    ///
+    /// # Errors
+    /// As for [`Self::send`].
+    pub async fn send_to(&self, identity: String, value: proto::data_packet::Value) -> Result<()> {
+        self.channels.send(value, vec![identity], true).await
     }
 
     /// Bytes of reliable messages that the server has not acknowledged yet.

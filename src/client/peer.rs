@@ -594,17 +594,17 @@ impl Peers {
 
 impl Channels {
     /// Sends a user packet once the channels are open.
-    pub(super) async fn send(&self, payload: &[u8], topic: &str, reliable: bool) -> Result<()> {
+    pub(super) async fn send(
+        &self,
+        value: proto::data_packet::Value,
+        destination_identities: Vec<String>,
+        reliable: bool,
+    ) -> Result<()> {
         let mut open = self.open.clone();
         tokio::time::timeout(Duration::from_secs(10), open.wait_for(|count| *count >= 2))
             .await
             .context("the data channels did not open")?
             .context("the session has ended")?;
-        let user = proto::UserPacket {
-            payload: payload.to_vec(),
-            topic: Some(topic.to_owned()),
-            ..Default::default()
-        };
         let _guard = self.send_lock.lock().await;
         let sequence = if reliable {
             self.sequence.fetch_add(1, Ordering::Relaxed) + 1
@@ -613,7 +613,8 @@ impl Channels {
         };
         let packet = proto::DataPacket {
             sequence,
-            value: Some(proto::data_packet::Value::User(user)),
+            value: Some(value),
+            destination_identities,
             ..Default::default()
         };
         let bytes = packet.encode_to_vec();

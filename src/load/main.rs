@@ -5,6 +5,7 @@
 #![expect(clippy::print_stdout, reason = "prints progress and results")]
 
 mod call;
+mod data;
 mod html;
 mod participant;
 mod profile;
@@ -62,6 +63,12 @@ struct Arguments {
     /// Duration of each call in seconds, for the profile calls. The default is 2.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     call_seconds: Option<u32>,
+    /// Reliable messages of 200 bytes that each publisher sends to its room per second.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    message_rate: Option<u32>,
+    /// RPCs that each publisher makes to another one per second. Each is three reliable messages.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    rpc_rate: Option<u32>,
     /// Duration of the measurement, which begins when all have joined, or the first calls have ended.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::Arguments;
+use crate::data::{Deliveries, Traffic};
 use crate::profile::Profile;
 
 /// 20 ms of Opus at 32 kbit/s.
@@ -61,6 +62,18 @@ pub(crate) struct Events {
     pub(crate) change_times: Vec<Duration>,
     /// Sampled times from a publisher to a subscriber, since they were last taken.
     pub(crate) latencies: Vec<Duration>,
+    pub(crate) is_measuring: bool,
+    pub(crate) messages: Deliveries,
+    pub(crate) rpcs: Deliveries,
+}
+
+impl Events {
+    /// Whether every measured message and RPC response has arrived.
+    pub(crate) fn has_all_data(&self) -> bool {
+        [&self.messages, &self.rpcs]
+            .iter()
+            .all(|one| one.times.len() >= one.expected)
+    }
 }
 
 impl Load {
@@ -150,8 +163,11 @@ impl Load {
         let options = self.options(number, &room.to_string(), seat < self.profile.publishers);
         let result = async {
             let mut attendee = self.enter(options, seat).await?;
+            attendee.traffic.callee = format!("p{}", room * size + (number + 1) % size);
             let mut stop = self.stop.subscribe();
-            attendee.receive(stop.wait_for(|stop| *stop)).await;
+            attendee
+                .receive(async { stop.wait_for(|stop| *stop).await.is_ok() })
+                .await;
             attendee.leave().await
         };
         if let Err(error) = result.await {
@@ -188,6 +204,7 @@ impl Load {
             client,
             senders,
             begun,
+            traffic: Traffic::new(self),
             tracks: HashSet::new(),
             expected,
         })
@@ -250,6 +267,7 @@ pub(crate) struct Attendee<'a> {
     pub(crate) client: Client,
     senders: JoinSet<Result<()>>,
     begun: Instant,
+    traffic: Traffic,
     /// The tracks of which a packet has arrived.
     tracks: HashSet<String>,
     expected: usize,
@@ -267,6 +285,15 @@ impl Attendee<'_> {
         while self.client.is_connected() {
             let packet = tokio::select! {
                 Some(packet) = self.client.packets.recv() => packet,
+                // A message that cannot be sent counts as lost.
+                Some(due) = self.traffic.due() => {
+                    let _ = self.traffic.send(self.load, &self.client, due).await;
+                    continue;
+                }
+                Some(message) = self.client.messages.recv() => {
+                    let _ = self.traffic.receive(self.load, &self.client, message).await;
+                    continue;
+                }
                 result = &mut end => return Some(result),
                 _ = check.tick() => continue,
             };

@@ -20,6 +20,10 @@ pub(crate) struct Profile {
     pub(crate) join_rate: Option<u32>,
     /// Set if the rooms begin and end during the run.
     pub(crate) calls: Option<Calls>,
+    /// Reliable messages per second of each publisher.
+    pub(crate) message_rate: Option<u32>,
+    /// RPCs per second of each publisher.
+    pub(crate) rpc_rate: Option<u32>,
 }
 
 /// Short calls that begin at a fixed rate.
@@ -73,6 +77,11 @@ impl Profile {
                 )
             }
         };
+        ensure!(
+            calls.is_none() && !is_broadcast
+                || arguments.message_rate.or(arguments.rpc_rate).is_none(),
+            "--message-rate and --rpc-rate need the profile voice or meeting"
+        );
         let size = arguments.size.unwrap_or(size);
         Ok(Self {
             name: arguments.profile.clone(),
@@ -82,6 +91,8 @@ impl Profile {
             video_kbps: arguments.video_kbps.or(video_kbps),
             join_rate: arguments.join_rate.or(join_rate),
             calls,
+            message_rate: arguments.message_rate,
+            rpc_rate: arguments.rpc_rate,
         })
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::data::Deliveries;
 use crate::participant::Events;
 use crate::profile::Profile;
 
@@ -54,6 +55,24 @@ impl fmt::Display for Percentiles {
             return f.pad("- / -");
         }
         f.pad(&format!("{:.1} / {:.1}", self.p50, self.p99))
+    }
+}
+
+/// The messages or the RPCs of the measurement.
+#[derive(Debug, Serialize)]
+struct DataReport {
+    expected: usize,
+    arrived: usize,
+    delay_ms: Percentiles,
+}
+
+impl DataReport {
+    fn of(deliveries: &mut Deliveries) -> Option<Self> {
+        (deliveries.expected > 0).then(|| Self {
+            expected: deliveries.expected,
+            arrived: deliveries.times.len(),
+            delay_ms: Percentiles::of(&mut deliveries.times),
+        })
     }
 }
 
@@ -130,6 +149,8 @@ pub(crate) struct Report {
     first_packet_ms: Percentiles,
     /// Time until a caller saw a change of its agent's attribute.
     change_ms: Percentiles,
+    messages: Option<DataReport>,
+    rpcs: Option<DataReport>,
     generator_cpu_percent: f64,
     late_frames_percent: f64,
     pub(crate) samples: Vec<Sample>,
@@ -168,6 +189,7 @@ impl Report {
         }
         let first_packet_ms = Percentiles::of(&mut events.first_packet_times);
         let is_served = errors.is_empty()
+            && events.has_all_data()
             && events.complete == profile.participants()
             && (profile.calls.is_none() || first_packet_ms.p99 <= CALL_SETUP_MS_MAX);
         Self {
@@ -187,6 +209,8 @@ impl Report {
             join_ms: Percentiles::of(&mut events.join_times),
             first_packet_ms,
             change_ms: Percentiles::of(&mut events.change_times),
+            messages: DataReport::of(&mut events.messages),
+            rpcs: DataReport::of(&mut events.rpcs),
             generator_cpu_percent,
             late_frames_percent,
             samples,
@@ -240,6 +264,20 @@ impl Report {
                 format!("{} ms", self.change_ms),
             ));
         }
+        for (name, data) in [
+            ("messages; delay, p50 / p99", &self.messages),
+            ("RPCs; round trip, p50 / p99", &self.rpcs),
+        ] {
+            rows.extend(data.iter().map(|data| {
+                (
+                    name,
+                    format!(
+                        "{} of {}; {} ms",
+                        data.arrived, data.expected, data.delay_ms
+                    ),
+                )
+            }));
+        }
         let errors = self.errors.iter();
         rows.extend(errors.map(|(error, count)| ("error", format!("{count} × {error}"))));
         rows
@@ -289,6 +327,8 @@ mod tests {
             video_kbps: None,
             join_rate: None,
             calls: None,
+            message_rate: None,
+            rpc_rate: None,
         };
         let mut sample = Sample {
             second: 1,
@@ -323,6 +363,10 @@ mod tests {
         assert_eq!(outcome(|one, _| one.lost_per_second = 5.0), "not_delivered");
         assert_eq!(outcome(|_, events| events.complete = 1), "not_delivered");
         assert_eq!(outcome(|one, _| one.connected = 1), "not_delivered");
+        assert_eq!(
+            outcome(|_, events| events.messages.expected = 1),
+            "not_delivered"
+        );
         let is_late = |one: &mut Sample, _: &mut Events| {
             one.late_frames_percent = 10.0;
             one.received_per_second = 50.0;

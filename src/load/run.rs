@@ -18,6 +18,8 @@ use crate::report::{Outcome, Percentiles, Phase, Report, Sample};
 const SETTLE_SECONDS_MAX: u32 = 15;
 /// Seconds that it then waits for bandwidth estimates to rise.
 const WARM_UP_SECONDS: u32 = 2;
+/// Seconds after the measurement within which its messages must arrive.
+const DATA_SECONDS_MAX: u32 = 5;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cumulative counters at one time.
@@ -93,9 +95,17 @@ impl Sampler {
         }
         let warm_up = calls.map_or(WARM_UP_SECONDS, Calls::warm_up_seconds);
         for (phase, seconds) in [(Phase::WarmUp, warm_up), (Phase::Measuring, seconds)] {
+            self.load.events().is_measuring = phase == Phase::Measuring;
             for _ in 0..seconds {
                 self.sample(phase).await;
             }
+        }
+        self.load.events().is_measuring = false;
+        for _ in 0..DATA_SECONDS_MAX {
+            if self.load.events().has_all_data() {
+                break;
+            }
+            self.sample(Phase::Ending).await;
         }
         while calls.is_some() && !participants.is_finished() {
             self.sample(Phase::Ending).await;

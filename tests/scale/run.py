@@ -372,13 +372,44 @@ def stream_quality(clients):
     return quality
 
 
+def start_generator(network, urls, profile, options, stdout=subprocess.DEVNULL):
+    """Starts the `flotilla-load` beside FLOTILLA_BIN. It writes PROFILE.json into the network's folder."""
+    generator = os.path.join(os.path.dirname(os.environ["FLOTILLA_BIN"]), "flotilla-load")
+    options = {"url": ",".join(urls), "api-key": KEY, "api-secret": SECRET, "output": network.folder / profile} | options
+    command = [generator, profile, *(f"--{name}={value}" for name, value in options.items() if value)]
+    return network.start([*network.client_prefix, "taskset", "-c", "1", *command], stdout=stdout)
+
+
+def messages(server="flotilla", nodes=3, rooms=60, rates=((2, 1), (10, 0)), seconds=15):
+    """Runs voice calls without data, and then with each of `rates`: messages and RPCs per participant and second.
+
+    CPU is that of all nodes and of LiveKit's Redis. A message's cost is what it adds to the calls without data.
+    """
+    without_data = None
+    for message_rate, rpc_rate in [(0, 0), *rates]:
+        with Network() as network:
+            servers = Servers(network, ["region"] * nodes, {}, server=server)
+            options = {"rooms": rooms, "message-rate": message_rate, "rpc-rate": rpc_rate, "seconds": seconds}
+            generator = start_generator(network, servers.urls, "voice", options, subprocess.PIPE)
+            processes = [process for process in [*servers.nodes, servers.redis] if process]
+            samples = [(time.monotonic(), sum(map(cpu_seconds, processes))) for line in generator.stdout if b"measuring" in line]
+            cores = (samples[-2][1] - samples[0][1]) / (samples[-2][0] - samples[0][0])
+            without_data = without_data or cores
+            rate = 2 * rooms * (message_rate + 3 * rpc_rate)
+            result = json.loads((network.folder / "voice.json").read_text())
+            report(
+                server=server, nodes=nodes, messages_per_second=rate, outcome=result["outcome"]["name"], cores=cores,
+                us_per_message=rate and (cores - without_data) * 1e6 / rate,
+                **{name: result[name] for name in ("messages", "rpcs", "generator_cpu_percent")}, warnings=servers.warnings(),
+            )
+
+
 def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit_delay="40ms", regions=1):
     """Runs the profile `calls` of the `flotilla-load` beside FLOTILLA_BIN, at each of `rates` calls a second.
 
     CPU per call is that of all nodes and of LiveKit's Redis. It includes the audio, and excludes the cost at rest.
     Each of the `regions` has `nodes` nodes, and all calls are in the first.
     """
-    generator = os.path.join(os.path.dirname(os.environ["FLOTILLA_BIN"]), "flotilla-load")
     for rate in rates:
         with Network() as network:
             servers = Servers(network, [f"region{index // nodes}" for index in range(nodes * regions)],
@@ -395,10 +426,7 @@ def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit
             time.sleep(5)
             rest = [(new - old) / 5 for old, new in zip(before, region_cpu())]
             logs, before, begun = [servers.log_position(first) for first in firsts], region_cpu(), time.monotonic()
-            options = {"url": ",".join(servers.urls[:nodes]), "api-key": KEY, "api-secret": SECRET, "call-rate": rate,
-                       "seconds": seconds, "output": network.folder / "calls"}
-            command = [generator, "calls", *(f"--{name}={value}" for name, value in options.items())]
-            network.start([*network.client_prefix, "taskset", "-c", "1", *command], stdout=subprocess.DEVNULL).wait()
+            start_generator(network, servers.urls[:nodes], "calls", {"call-rate": rate, "seconds": seconds}).wait()
             cpu = [new - old - idle * (time.monotonic() - begun) for old, new, idle in zip(before, region_cpu(), rest)]
             entries = [servers.log_growth(log, first)["entries"] for log, first in zip(logs, firsts)]
             result = json.loads((network.folder / "calls.json").read_text())
@@ -443,7 +471,7 @@ def check():
     sys.exit(not has_passed)
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat, calls]}
+SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat, calls, messages]}
 
 
 def parse_value(text):
