@@ -264,12 +264,8 @@ impl Observations {
         // Calls continue during a rolling restart, so its length excuses no silence.
         let is_outage = |fault: &&Fault| fault.class != FaultClass::RollingRestart;
         let outages: Vec<(u64, u64)> = faults.iter().filter(is_outage).map(span).collect();
-        let loses_power = |fault: &&Fault| {
-            matches!(
-                fault.class,
-                FaultClass::PowerAll | FaultClass::PowerQuorum | FaultClass::PowerOne
-            )
-        };
+        let loses_power =
+            |fault: &&Fault| matches!(fault.class, FaultClass::PowerAll | FaultClass::PowerQuorum);
         let power: Vec<(u64, u64)> = faults.iter().filter(loses_power).map(span).collect();
         let cuts_off = |fault: &&Fault| fault.class.cuts_off();
         let cuts: Vec<(u64, u64)> = faults.iter().filter(cuts_off).map(span).collect();

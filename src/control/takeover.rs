@@ -8,6 +8,7 @@ use flotilla_model::id::Epoch;
 
 pub mod claim;
 pub mod credit;
+pub mod replicas;
 
 /// How a participant's connections continue on the new home.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

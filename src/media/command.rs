@@ -11,6 +11,7 @@ use flotilla_model::track::Track;
 
 use crate::backlog::Share;
 use crate::peer::credit::SendCredit;
+use crate::peer::sctp::{Confirmation, ReceiveLog};
 use crate::peer::sdp::Parsed;
 use crate::peer::snapshot::{ParsedSnapshot, PathSnapshot, TransportSnapshot};
 
@@ -34,6 +35,8 @@ pub struct Restore {
     /// LiveKit sequence number of the last reliable data message forwarded from this client. The
     /// engine resynchronizes the SCTP stream when it sees the next number.
     pub sequence: u32,
+    /// The standbys' copies of the client's receive logs. Those of other associations are ignored.
+    pub logs: Vec<ReceiveLog>,
 }
 
 /// The node that continues a connection's media if this node is lost.
@@ -269,14 +272,12 @@ pub enum Command {
         /// not a client.
         share: Option<Share>,
     },
-    /// Confirms that a received data message ([`crate::event::Event::Data`]) is replicated, so that
-    /// SCTP may acknowledge it. Without this command, the acknowledgement is delayed by
-    /// [`crate::peer::sctp::DataLimits::hold_max`].
-    DataReplicated {
-        /// The peer connection that the message arrived on.
+    /// Answers [`crate::event::Event::Log`]. SACKs wait for this command. If it is lost, the event repeats.
+    ConfirmLog {
+        /// The peer connection of the event.
         peer: PeerId,
-        /// The `number` field of the message's `Event::Data`.
-        number: u64,
+        /// The answer.
+        confirmation: Confirmation,
     },
     /// Allows a peer connection to send with the SRTP packet indices that a checkpoint reserved.
     ///

@@ -682,17 +682,18 @@ impl Engine {
                 TransportEvent::Data {
                     channel,
                     payload,
-                    number,
+                    unreplicated,
                     share,
                 } => {
                     self.push_event(Event::Data {
                         peer: id,
                         channel,
                         payload,
-                        number,
+                        unreplicated,
                         share,
                     });
                 }
+                TransportEvent::Log(update) => self.push_event(Event::Log { peer: id, update }),
                 TransportEvent::UfragRetired(ufrag) => {
                     self.ufrags.remove(&ufrag);
                 }

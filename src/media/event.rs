@@ -12,6 +12,7 @@ use crate::backlog::Share;
 use crate::codec::Codec;
 use crate::command::{Channel, PeerId};
 use crate::peer::credit::SendCredit;
+use crate::peer::sctp::{LogUpdate, Unreplicated};
 use crate::peer::snapshot::ConnectionSnapshot;
 
 /// An event emitted by the engine.
@@ -206,14 +207,19 @@ pub enum Event {
         channel: Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// Identifies the message in [`crate::command::Command::DataReplicated`]. Send that command
-        /// once the message is replicated, or at once if it needs no replication. If the number is
-        /// 0, no command is needed.
-        number: u64,
+        /// Keep it until the other nodes that need the message have it.
+        unreplicated: Option<Unreplicated>,
         /// Flow control guard. Keep it until the message is delivered to all recipients
         /// ([`crate::command::Command::SendData`]). The sender is throttled while too many of its
         /// bytes are undelivered.
         share: Share,
+    },
+    /// A connection's receive log has changed. Answer with [`crate::command::Command::ConfirmLog`].
+    Log {
+        /// The sender's peer connection.
+        peer: PeerId,
+        /// What the standbys must store.
+        update: Box<LogUpdate>,
     },
     /// Audio levels of recently active local tracks, emitted a few times per second.
     AudioLevels {

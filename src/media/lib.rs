@@ -65,7 +65,6 @@ pub mod path;
 pub mod peer;
 mod prefetch;
 mod quota;
-pub mod reachability;
 pub mod receive;
 pub mod relay;
 pub mod rtp;

@@ -186,6 +186,8 @@ impl Follower {
                     .collect()
             });
         self.mesh.set_all_nodes(&nodes, &remote);
+        self.mesh
+            .set_lost(|node| state.node(node).is_none_or(|node| node.state.is_lost()));
         (self.close_forwarded)(state);
         if is_idle(state) {
             self.mesh.liveness().honor_previous_grace();

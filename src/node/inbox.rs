@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use flotilla_media::backlog::Share;
 use flotilla_media::peer::credit::SendCredit;
+use flotilla_media::peer::sctp::{LogUpdate, Unreplicated};
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, TrackSid};
@@ -57,19 +58,18 @@ pub enum Message {
     Media(media::Event),
     /// A data message from this session's client.
     Sent {
-        /// The peer connection that received the message.
-        target: Target,
         /// The data channel that received the message.
         channel: media::Channel,
         /// `livekit.DataPacket` bytes.
         payload: Bytes,
-        /// The media engine's id for the message. The session passes it back once all destination
-        /// nodes have the message.
-        number: u64,
+        /// Keeps the message in the client's receive log until all destination nodes have it.
+        unreplicated: Option<Unreplicated>,
         /// Backpressure guard. It keeps the message in the client's count of undelivered bytes
         /// until the recipients have it.
         share: Share,
     },
+    /// Changes of a connection's receive log. They follow the messages that they acknowledge.
+    Log(Target, Box<LogUpdate>),
     /// A data message for this client. Holding the [`Share`] guard applies backpressure to the
     /// sender.
     Data(Arc<DataOut>, Option<Share>),

@@ -49,6 +49,21 @@ pub mod proto {
 
 pub use proto::frame::Body;
 
+impl proto::Data {
+    /// Returns whether the message is only for the cache of its room's data standby.
+    pub(crate) fn is_standby_copy(&self) -> bool {
+        self.only == self.from && !self.from.is_empty()
+    }
+}
+
+impl Body {
+    /// Returns whether this is a standby's copy of a client's data, for which no recipient waits.
+    fn is_copy(&self) -> bool {
+        matches!(self, Self::LogCopy(_))
+            || matches!(self, Self::Data(data) if data.is_standby_copy())
+    }
+}
+
 /// The version of the inter-node protocols: gRPC messages, encrypted payloads and relay packets.
 /// Nodes of different versions reject each other. A new optional field needs no new version.
 pub const VERSION: u8 = 13;
@@ -214,6 +229,26 @@ impl Mesh {
         self.enqueue(to, Some(boot), body, reliable, receipt)
     }
 
+    /// Like [`Mesh::send`] for a reliable message. Keeps `receipt` alive until the node acknowledges it.
+    pub fn send_with_receipt(&self, to: NodeId, body: Body, receipt: &Receipt) -> bool {
+        self.enqueue(to, None, body, true, Some(receipt))
+    }
+
+    /// Returns whether a node is lost, refuses connections, or has been silent for several seconds. No receipt waits for it.
+    #[must_use]
+    pub fn is_down(&self, node: NodeId) -> bool {
+        lock(&self.shared.links)
+            .get(&node)
+            .is_some_and(|link| link.queue.is_down())
+    }
+
+    /// Records which nodes the log has declared lost.
+    pub fn set_lost(&self, is_lost: impl Fn(NodeId) -> bool) {
+        for (node, link) in lock(&self.shared.links).iter() {
+            link.queue.set_lost(is_lost(*node));
+        }
+    }
+
     /// Keeps the `share` guard alive while the link to node `to` is congested. This applies
     /// backpressure to the client that sent the message.
     pub fn hold_while_congested(&self, to: NodeId, share: Share) {
@@ -342,6 +377,7 @@ impl Mesh {
                     health: self.shared.health.clone(),
                     liveness: liveness.clone(),
                     steady_within,
+                    failure_timeout,
                     metrics: self.shared.metrics.clone(),
                 },
             )

@@ -6,6 +6,7 @@
 
 use flotilla_media::command::{self as engine, PeerId, PeerRole};
 use flotilla_media::event as engine_event;
+use flotilla_media::peer::sctp::ReceiveLog;
 use flotilla_media::peer::snapshot::{Descriptions, TransportSnapshot};
 use flotilla_signal::media::{Command, Event, Restore, Target};
 
@@ -52,6 +53,8 @@ pub struct Transports {
     pub subscriber: Option<Box<TransportSnapshot>>,
     /// The descriptions of the connection on which the client receives.
     pub descriptions: Option<Descriptions>,
+    /// The copies of both connections' receive logs.
+    pub logs: Vec<ReceiveLog>,
 }
 
 /// Builds the state from which the media engine restores a peer connection after a takeover.
@@ -59,6 +62,7 @@ fn restore(
     restore: Option<&Restore>,
     only: Option<Target>,
     transport: Option<Box<TransportSnapshot>>,
+    logs: Vec<ReceiveLog>,
 ) -> Option<Box<engine::Restore>> {
     let restore = restore?;
     let channels = restore.channels.iter();
@@ -79,6 +83,7 @@ fn restore(
             .map(|(_, label, id)| (*label, *id))
             .collect(),
         sequence: restore.sequence,
+        logs,
     }))
 }
 
@@ -117,7 +122,12 @@ pub fn command(
             role: PeerRole::Single,
             negotiated_channels,
             quirks,
-            restore: restore(what.as_deref(), None, transports.publisher.take()),
+            restore: restore(
+                what.as_deref(),
+                None,
+                transports.publisher.take(),
+                std::mem::take(&mut transports.logs),
+            ),
         },
         Command::CreatePeers {
             single: false,
@@ -129,6 +139,7 @@ pub fn command(
             let Transports {
                 publisher: publishing,
                 subscriber: receiving,
+                logs,
                 ..
             } = std::mem::take(transports);
             return [
@@ -140,7 +151,7 @@ pub fn command(
                 role,
                 negotiated_channels,
                 quirks,
-                restore: restore(what, Some(target), transport),
+                restore: restore(what, Some(target), transport, logs.clone()),
             })
             .into();
         }
@@ -169,7 +180,7 @@ pub fn command(
             let correct = |only: &Option<Target>| {
                 Some(engine::Command::CorrectPeer {
                     peer: only.map_or(publisher, of),
-                    reported: restore(Some(&reported), *only, None)?,
+                    reported: restore(Some(&reported), *only, None, Vec::new())?,
                 })
             };
             return targets.iter().filter_map(correct).collect();
@@ -376,6 +387,7 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
         | From::CodecReceived { .. }
         | From::RelayStarted { .. }
         | From::Checkpoint { .. }
+        | From::Log { .. }
         | From::Data { .. } => return None,
     })
 }

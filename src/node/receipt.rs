@@ -1,9 +1,7 @@
-//! Delays the acknowledgement of a client's reliable message until all destination nodes have it.
-//! If a takeover happens first, the client retransmits the message.
+//! Tells when all destination nodes have a message.
 //!
-//! Each inter-node link holds a [`Delivery`] until the remote node acknowledges the message. When
-//! all deliveries are complete, the media engine receives `DataReplicated`. If a link closes before
-//! its delivery completes, the message is never reported as replicated.
+//! Each inter-node link holds a [`Delivery`] until the remote node acknowledges the message. If a link
+//! closes or its node is down, the [`Receipt`] drops its callback without calling it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,12 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_media::backlog::Share;
 
-/// The guards that a data message holds while in flight. One delays the acknowledgement, and the
+/// The guards that a data message holds while in flight. One keeps it in its sender's receive log, and the
 /// other applies backpressure. Both are `None` unless the sender is a client.
 #[derive(Clone, Default, Debug)]
 pub struct Pending {
-    /// Guard that delays the acknowledgement to the sending client until every destination node has
-    /// the message.
+    /// Lives until every destination node has the message, or is down.
     pub receipt: Option<Receipt>,
     /// Counts the message toward the sender's backpressure limit until every recipient has received
     /// or dropped the message.

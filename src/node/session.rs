@@ -29,6 +29,7 @@ use crate::telemetry::Metrics;
 
 mod commit;
 mod link;
+mod log;
 mod takeover;
 mod task;
 

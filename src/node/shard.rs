@@ -560,10 +560,9 @@ impl Shard {
                     // sending. Also deliver pending events while the local session still exists.
                     self.flush(engine);
                     self.dispatch_events(engine);
-                    let was_cut_off = !self.lease.holds(now);
                     let peers = session.peers().into_iter();
                     let proxied = peers.filter_map(|peer| {
-                        let proxied = engine.start_proxy(now, peer, to, was_cut_off);
+                        let proxied = engine.start_proxy(now, peer, to);
                         let proxied = proxied.inspect_err(|reason| {
                             tracing::debug!(
                                 peer = peer.0,
@@ -573,10 +572,7 @@ impl Shard {
                         });
                         Some((peers::target(peer), proxied.ok()?))
                     });
-                    let proxied = proxied.collect();
-                    // Send the acknowledgements for the client's last messages.
-                    self.flush(engine);
-                    let _ = answer.send(proxied);
+                    let _ = answer.send(proxied.collect());
                 }
                 Ok(ShardCommand::Open(socket)) => self.extra_sockets.push(*socket),
                 #[cfg(test)]
@@ -781,17 +777,16 @@ impl Shard {
                     peer,
                     channel,
                     payload,
-                    number,
+                    unreplicated,
                     share,
                 } => {
                     let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) else {
                         continue;
                     };
                     let message = Message::Sent {
-                        target: peers::target(peer),
                         channel,
                         payload,
-                        number,
+                        unreplicated,
                         share,
                     };
                     match channel {
@@ -801,6 +796,11 @@ impl Shard {
                                 self.metrics.lossy_dropped.inc();
                             }
                         }
+                    }
+                }
+                Event::Log { peer, update } => {
+                    if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
+                        inbox.deliver(Message::Log(peers::target(peer), update));
                     }
                 }
                 Event::Connected { peer } => {

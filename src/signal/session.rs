@@ -490,15 +490,6 @@ impl Session {
         self.core.viewers = viewers;
     }
 
-    /// Forwards a reliable data message to the room, even after another node took over the session.
-    /// This node has already acknowledged the message, so it must not be lost. Emits
-    /// [`Output::Data`] unless the participant has left.
-    pub fn forward_acknowledged_data(&mut self, payload: &[u8]) {
-        if let Phase::Live(live) | Phase::Ended(Some(live)) = &mut self.phase {
-            live.handle_data(&mut self.core, media::Channel::Reliable, payload);
-        }
-    }
-
     /// Returns the next output.
     pub fn poll(&mut self) -> Option<Output> {
         self.core.poll()

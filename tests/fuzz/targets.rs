@@ -319,6 +319,7 @@ fn continue_peer(
         descriptions: descriptions.map(|(offer, answer)| (offer.into(), answer.into())),
         channels: vec![(Channel::Reliable, 1), (Channel::Lossy, 3)],
         sequence: 7,
+        logs: Vec::new(),
     };
     let mut commands = vec![
         Command::CreatePeer {

@@ -52,8 +52,8 @@ bugs! {
     PreviousHomeKeepsServing = "previous-home-keeps-serving",
     /// A node answers a claim while its stalled session still sends media.
     LateSessionKeepsSending = "late-session-keeps-sending",
-    /// A previous home ends its replay while the sender's stalled session still holds acknowledged messages.
-    ReplayEndsBeforeSession = "replay-ends-before-session",
+    /// A home sends a SACK before a second node has the message.
+    EarlySack = "early-sack",
     /// The media engine accepts relayed packets of any epoch.
     RelayEpochNotChecked = "relay-epoch-not-checked",
     /// The media engine keeps relaying a track that has no remote subscriber.

@@ -265,7 +265,9 @@ impl World {
                 .map(|reply| reply.last_sequence)
                 .max()?;
         }
-        let client = self.process(id).sessions.get(&key)?.client;
+        let task = self.process(id).sessions.get_mut(&key)?;
+        task.sacks.claimed = proto::ClaimReply::receive_logs(claimant.replies());
+        let client = task.client;
         self.clients[client].has_checkpoint = claimed.has_checkpoint;
         self.process(id).sessions.get_mut(&key)?.claimed = Some(claimed);
         self.sessions_soon(id);

@@ -103,6 +103,8 @@ pub struct Client {
     pub tracks: BTreeMap<TrackSid, u64>,
     /// Sent data messages with their sequence numbers, buffered for retransmission.
     pub sent: Vec<(u32, Bytes)>,
+    /// The last of them that a SACK has covered.
+    pub acknowledged: u32,
     /// Last sequence number received from each sender.
     pub received: BTreeMap<ParticipantSid, u32>,
     /// Identities of the remote participants.
@@ -161,6 +163,7 @@ impl Client {
             signal_heard: Time(0),
             asked_tracks: 0,
             next_sequence: 1,
+            acknowledged: 0,
             resend_above: None,
             rng: rng.fork(number as u64 + 100),
         }
@@ -205,6 +208,7 @@ impl Client {
         self.association = None;
         self.tracks.clear();
         self.sent.clear();
+        self.acknowledged = 0;
         self.received.clear();
         self.others.clear();
         self.last_packet_at.clear();
@@ -663,7 +667,7 @@ impl World {
         let again: Vec<Bytes> = client
             .sent
             .iter()
-            .filter(|(sequence, _)| *sequence > above)
+            .filter(|(sequence, _)| *sequence > above.max(client.acknowledged))
             .map(|(_, payload)| payload.clone())
             .collect();
         for payload in again {

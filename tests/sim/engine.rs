@@ -135,6 +135,7 @@ impl World {
                 subscribed: BTreeSet::new(),
             };
             self.process(id).engine.peers.insert(key, peer);
+            self.restore_log(id, key);
             let wait = self.rng.range(ms(20), ms(120));
             self.after(wait, SimEvent::Check(id, boot, key));
             return;

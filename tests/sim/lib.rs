@@ -26,6 +26,7 @@ pub mod raft;
 pub mod regions;
 pub mod rng;
 pub mod run;
+pub mod sacks;
 pub mod sessions;
 pub mod time;
 pub mod trace;

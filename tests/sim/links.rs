@@ -11,7 +11,8 @@ use flotilla_control::liveness::table::is_idle;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_node::hub::rooms::Outgoing;
-use flotilla_node::mesh::{Body, Inbound, proto};
+use flotilla_node::mesh::{Body, Inbound};
+use flotilla_node::receipt::Receipt;
 
 use crate::bug::Bug;
 use crate::message::Message;
@@ -140,6 +141,7 @@ impl World {
                 boot,
                 body,
                 reliable,
+                receipt,
                 ..
             } = outgoing;
             if let Body::Data(data) = &body
@@ -150,6 +152,9 @@ impl World {
             }
             if reliable {
                 self.send_frame(id, to.0, Some(boot), body);
+                receipt
+                    .iter()
+                    .for_each(|receipt| self.await_frame(id, to.0, receipt));
             }
         }
         self.sessions_soon(id);
@@ -195,6 +200,14 @@ impl World {
         true
     }
 
+    /// Keeps `receipt` until node `to` acknowledges the last frame that was sent to it.
+    pub fn await_frame(&mut self, id: u64, to: u64, receipt: &Receipt) {
+        let delivery = receipt.delivery();
+        if let Some(link) = self.process(id).links.get_mut(&to) {
+            link.deliveries.push_back((link.sequence, delivery));
+        }
+    }
+
     /// Marks the link to `other` as disconnected and schedules a reconnect.
     pub fn link_broke(&mut self, id: u64, other: u64) {
         let retry = self.now + ms(50);
@@ -212,6 +225,9 @@ impl World {
         let mut hellos = Vec::new();
         let mut beats = Vec::new();
         for (other, link) in &mut process.links {
+            if link.has_failed(now) {
+                link.deliveries.clear();
+            }
             if link.connected && now - link.last_response_at > SILENCE_MAX {
                 link.connected = false;
             }
@@ -289,7 +305,7 @@ impl World {
                 link.boot = Some(boot);
                 link.connected = true;
                 link.last_response_at = now;
-                link.unacked.retain(|(number, ..)| *number > sequence);
+                link.acknowledge(sequence);
                 let again: Vec<_> = link.unacked.iter().cloned().collect();
                 for (sequence, _, body) in again {
                     let message = Message::Frame {
@@ -352,7 +368,7 @@ impl World {
                 {
                     link.last_response_at = now;
                     if !repeats {
-                        link.unacked.retain(|(number, ..)| *number > sequence);
+                        link.acknowledge(sequence);
                     }
                 }
             }
@@ -374,17 +390,8 @@ impl World {
         {
             data.revision = 0;
         }
-        if self.bug == Some(Bug::ReplayEndsBeforeSession)
-            && let Body::ReplayRequest(request) = &body
-            && request.identity.is_empty()
-        {
-            let end = proto::ReplayEnd {
-                room: request.room.clone(),
-                sid: request.sid.clone(),
-                request_id: request.request_id,
-            };
-            self.send_frame(id, from, Some(boot), Body::ReplayEnd(end));
-            return;
+        if let Body::LogCopy(copy) = body {
+            return self.store_log(id, from, copy);
         }
         if let Body::Checkpoint(checkpoint) = body {
             self.process(id).checkpoints.put(now, checkpoint);

@@ -20,6 +20,7 @@ use flotilla_model::command::{Command, Origin, Rejection, Reply};
 use flotilla_model::id::{BootId, NodeId, RequestId};
 use flotilla_node::hub::rooms::Rooms;
 use flotilla_node::mesh::{Body, FORMATS, proto};
+use flotilla_node::receipt::Delivery;
 use flotilla_node::takeover::store::Store;
 use flotilla_raft::Change;
 use flotilla_signal::config::SessionConfig;
@@ -201,8 +202,29 @@ pub struct Link {
     pub retry: Time,
     /// Unacknowledged frames in order: sequence number, target process incarnation and payload.
     pub unacked: VecDeque<(u64, Option<BootId>, Body)>,
+    /// The receipts that wait for frames, by sequence number.
+    pub deliveries: VecDeque<(u64, Delivery)>,
     /// Sequence number of the last frame queued.
     pub sequence: u64,
+}
+
+impl Link {
+    /// Whether the other node has been silent for so long that no receipt waits for it.
+    #[must_use]
+    pub fn has_failed(&self, now: Time) -> bool {
+        !self.connected && now - self.last_response_at > ms(5000)
+    }
+
+    /// Drops the frames up to `sequence`, and completes their deliveries.
+    pub fn acknowledge(&mut self, sequence: u64) {
+        self.unacked.retain(|(number, ..)| *number > sequence);
+        while let Some((_, delivery)) = self
+            .deliveries
+            .pop_front_if(|(number, _)| *number <= sequence)
+        {
+            delivery.complete();
+        }
+    }
 }
 
 /// The receiving end of an inter-node link: the state kept about one sending node.

@@ -106,12 +106,6 @@ pub enum Fact<'a> {
         sid: &'a ParticipantSid,
         epoch: Epoch,
     },
-    /// A node acknowledged a client's message at the timeout, before any other node had it.
-    AcknowledgedAlone {
-        node: u64,
-        sid: &'a ParticipantSid,
-        sequence: u32,
-    },
     /// A node relayed a packet to another node.
     Relayed {
         from: u64,

@@ -11,7 +11,6 @@ use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RequestId, Roo
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_node::inbox::{Inbox, InboxReceiver, Message as InboxMessage};
 use flotilla_node::mesh::{Body, proto as mesh};
-use flotilla_node::receipt::Pending;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::media;
 use flotilla_signal::proto::{SignalResponse, signal_response};
@@ -26,6 +25,7 @@ use crate::message::{Association, Message};
 use crate::net::Endpoint;
 use crate::node::{Failure, Process, Reader, Waiter};
 use crate::observer::Fact;
+use crate::sacks::Sacks;
 use crate::time::{Time, secs};
 use crate::world::{SimEvent, World};
 
@@ -52,7 +52,9 @@ pub struct Task {
     /// The participant's home and epoch when the client's resume request arrived.
     pub former: (NodeId, Epoch),
     /// The inputs from the client and the engine that arrived during a stall.
-    backlog: VecDeque<Input<'static>>,
+    pub backlog: VecDeque<Input<'static>>,
+    /// The client's receive log, and the SACKs that wait.
+    pub sacks: Sacks,
     receiver: InboxReceiver,
     outcomes: VecDeque<(RequestId, Result<Reply, CommitError>)>,
     /// The signal connection that waits for the join to commit.
@@ -122,9 +124,7 @@ impl World {
                 if association.boot == process.boot && is_known {
                     // Mark the media connection as established, because data has arrived on it.
                     self.engine_reached(id, association.key);
-                    if self.is_stalled(id) {
-                        self.acknowledge_alone(id, client, association.key, &payload);
-                    }
+                    self.log_message(id, association.key, &payload);
                     let channel = media::Channel::Reliable;
                     let event = media::Event::Data { channel, payload };
                     self.input(id, association.key, Input::Media(event));
@@ -377,6 +377,7 @@ impl World {
             claimed: None,
             former: Default::default(),
             backlog: VecDeque::new(),
+            sacks: Sacks::default(),
             receiver,
             outcomes: VecDeque::new(),
             admission: None,
@@ -392,24 +393,6 @@ impl World {
 
     fn is_stalled(&mut self, id: u64) -> bool {
         self.process(id).sessions_stalled_until.0 > self.now.0
-    }
-
-    /// Models the SACK that leaves at its timeout, because a stalled session replicates nothing. The client drops its copy.
-    fn acknowledge_alone(&mut self, id: u64, client: usize, key: u64, payload: &Bytes) {
-        let process = self.process(id);
-        if !process.holds || process.engine.peers[&key].suspended {
-            return;
-        }
-        let sid = process.sessions[&key].sid.clone();
-        let sent = &mut self.clients[client].sent;
-        if let Some(index) = sent.iter().position(|(_, known)| known == payload) {
-            let (sequence, _) = sent.remove(index);
-            self.fact(&Fact::AcknowledgedAlone {
-                node: id,
-                sid: &sid,
-                sequence,
-            });
-        }
     }
 
     /// Passes an input to a session and handles its outputs.
@@ -603,10 +586,9 @@ impl World {
                 Output::Read => unreachable!("simulated clients request no data blobs"),
                 Output::Media(command) => self.media_command(id, key, client, command),
                 Output::Data(data) => {
+                    let pending = task.sacks.pending();
                     let now = self.instant();
-                    self.process(id)
-                        .rooms
-                        .distribute(now, &room, data, Pending::default());
+                    self.process(id).rooms.distribute(now, &room, data, pending);
                     self.rooms_changed(id);
                 }
                 Output::Http { .. } => unreachable!("simulated clients have signal connections"),
@@ -735,6 +717,7 @@ impl World {
         let sends = self.may_send(id);
         let keys: Vec<u64> = self.process(id).sessions.keys().copied().collect();
         for key in keys {
+            self.sacks_tick(id, key);
             let Some(task) = self.process(id).sessions.get_mut(&key) else {
                 continue;
             };

@@ -38,7 +38,7 @@ const NODE: &[&str] = &[
 
 /// The same for `src/media`.
 const MEDIA: &str = "engine forward event stats command turn bwe send relay receive peer wire quota \
-    rtp codec parameters transmit outbox lossy backlog framing reachability path index tick prefetch \
+    rtp codec parameters transmit outbox lossy backlog framing path index tick prefetch \
     contain id discard test_epoch";
 
 /// The same for `src/signal`.

@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use flotilla_media::reachability::Reachability;
 use flotilla_model::id::NodeId;
 
 /// Expiry value of a lease that never expires.
@@ -31,8 +30,6 @@ pub struct Lease {
     base: Instant,
     /// Expiry in nanoseconds after `base`. Only the [`LeaseRenewer`] writes it.
     until: Arc<AtomicU64>,
-    /// Time of the last contact with a majority. Only the [`LeaseRenewer`] writes it.
-    reachability: Reachability,
     /// Deliberately injected bug: the lease stays valid after expiry. Tests use it to prove that
     /// their invariant checks detect the violation.
     #[cfg(feature = "planted-bugs")]
@@ -46,7 +43,6 @@ impl Lease {
         Self {
             base: now,
             until: Arc::new(AtomicU64::new(0)),
-            reachability: Reachability::new(now),
             #[cfg(feature = "planted-bugs")]
             is_unfenced: false,
         }
@@ -57,14 +53,7 @@ impl Lease {
     pub fn forever(now: Instant) -> Self {
         let lease = Self::new(now);
         lease.set(Until::Forever);
-        lease.reachability.set_standalone();
         lease
-    }
-
-    /// Returns the shared record of this node's last contact with a majority of voters.
-    #[must_use]
-    pub fn reachability(&self) -> &Reachability {
-        &self.reachability
     }
 
     /// Returns whether the lease is valid at `now`, which must be a fresh clock reading.
@@ -231,16 +220,10 @@ impl LeaseRenewer {
     /// no contact or the expiry has passed.
     fn until(&self, now: Instant, contact: Contact) -> Option<Until> {
         match contact {
-            Contact::Alone => {
-                self.lease.reachability.set_standalone();
-                Some(Until::Forever)
-            }
-            Contact::Since(since) => {
-                self.lease.reachability.confirm(since);
-                Some(since + self.term)
-                    .filter(|until| *until > now)
-                    .map(Until::At)
-            }
+            Contact::Alone => Some(Until::Forever),
+            Contact::Since(since) => Some(since + self.term)
+                .filter(|until| *until > now)
+                .map(Until::At),
             Contact::None => None,
         }
     }

@@ -131,9 +131,12 @@ impl Engine {
                 share,
             } => self.send_data(now, peer, channel, payload, share),
             Command::GrantCredit { peer, credit } => self.grant_credit(now, peer, credit),
-            Command::DataReplicated { peer: id, number } => {
+            Command::ConfirmLog {
+                peer: id,
+                confirmation,
+            } => {
                 if let Some(peer) = self.peers.get_mut(&id) {
-                    peer.transport.data_replicated(now, number);
+                    peer.transport.confirm_log(now, confirmation);
                     self.advance(now, id);
                 }
             }

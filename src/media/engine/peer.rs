@@ -462,6 +462,7 @@ fn restore_transport(
         }
         Transport::new(&transport, rng)
     });
+    continued.restore_log(now, &restore.logs);
     continued.restore_channels(&restore.channels, restore.sequence);
     continued
 }

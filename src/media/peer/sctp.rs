@@ -42,17 +42,17 @@ use crate::backlog::Share;
 use crate::contain::contain;
 use crate::discard::Discard;
 use crate::lossy::TARGET_LATENCY;
-use crate::reachability::Reachability;
 use channel::{Outgoing, from_label, label};
 use flow_control::FlowControl;
 use forward_tsn::ForwardTsnLimiter;
 use slow_consumer::{ConsumerState, SlowConsumerDetector};
 use takeover::delivered::Delivered;
-use takeover::hold::SackHold;
 use takeover::restart::AssociationRestart;
 use takeover::restore::RestoredAssociation;
 use takeover::tracker::AssociationTracker;
 
+pub use takeover::hold::{Confirmation, LogUpdate, SackHold, Streams, Unreplicated};
+pub use takeover::log::ReceiveLog;
 pub(super) use takeover::restore::PreviousAssociation;
 pub(crate) use takeover::tracker::AssociationState;
 
@@ -86,13 +86,8 @@ pub struct DataLimits {
     pub lossy_target_latency: Duration,
     /// Longest wait in the send queue of the data track channel during congestion.
     pub data_track_target_latency: Duration,
-    /// Maximum delay of the SACK for a reliable message. The SACK waits until
-    /// [`Command::DataReplicated`](crate::command::Command::DataReplicated) confirms that other
-    /// nodes have the message. Zero disables the delay.
-    pub hold_max: Duration,
-    /// Reports whether this node can reach the cluster. During a partition, SACKs for unreplicated
-    /// messages are withheld even after `hold_max`. `None` means always reachable.
-    pub reachability: Option<Reachability>,
+    /// Whether SACKs wait for the [`Confirmation`] of a [`LogUpdate`].
+    pub delays_sacks: bool,
 }
 
 impl Default for DataLimits {
@@ -105,8 +100,7 @@ impl Default for DataLimits {
             lossy_bytes_max: 2 * 1024 * 1024,
             lossy_target_latency: TARGET_LATENCY,
             data_track_target_latency: TARGET_LATENCY,
-            hold_max: Duration::ZERO,
-            reachability: None,
+            delays_sacks: false,
         }
     }
 }
@@ -153,15 +147,16 @@ pub(super) enum SctpEvent {
     Open(Channel),
     /// A message from the client arrived on this channel.
     Data(Channel, Bytes, DeliveryToken),
+    /// The standbys need this before the next SACK.
+    Log(Box<LogUpdate>),
 }
 
 /// The replication and backpressure state of a received message, kept until the message is
 /// delivered to its recipients.
 #[derive(Debug)]
 pub(super) struct DeliveryToken {
-    /// The message number to pass to [`Sctp::mark_replicated`], or 0 if the message's SACK does not
-    /// wait for replication.
-    pub(super) number: u64,
+    /// Set if the message stays in the receive log until it is replicated.
+    pub(super) unreplicated: Option<Unreplicated>,
     /// Counts the message in its sender's backlog of undelivered bytes until this guard is dropped.
     pub(super) share: Share,
 }
@@ -205,7 +200,7 @@ pub(super) struct Sctp {
     /// Set while an association restart is planned or in progress.
     restart: Option<AssociationRestart>,
     outgoing: [Outgoing; 3],
-    hold: SackHold,
+    pub(super) hold: SackHold,
     flow_control: FlowControl,
     forward_tsn: ForwardTsnLimiter,
     slow_consumer: SlowConsumerDetector,
@@ -237,7 +232,7 @@ impl Sctp {
         Self {
             plan,
             is_dtls_client: false,
-            hold: SackHold::new(limits.hold_max, limits.reachability.clone()),
+            hold: SackHold::default(),
             flow_control: FlowControl::new(limits.messages_per_second),
             forward_tsn: ForwardTsnLimiter::default(),
             slow_consumer: SlowConsumerDetector::new(limits.slow_below_bps),
@@ -297,34 +292,12 @@ impl Sctp {
         self.drive(now).map_err(|_| SendError::NotOpen)
     }
 
-    /// Marks message `number` as replicated to other nodes, and sends the SACKs that were delayed
-    /// until then.
-    pub(super) fn mark_replicated(&mut self, now: Instant, number: u64) {
-        self.hold.mark_replicated(number);
-        self.transmit_released(now);
-    }
-
-    /// Returns whether a takeover could lose the client's latest messages, because other nodes
-    /// might not have them yet. `was_isolated` means that this node has just been cut off from the
-    /// cluster.
-    pub(super) fn may_lose(&self, now: Instant, was_isolated: bool) -> bool {
-        self.hold.may_lose(now, was_isolated)
-    }
-
-    /// Marks all received messages as replicated, and sends all delayed SACKs.
-    pub(super) fn mark_all_replicated(&mut self, now: Instant) {
-        self.hold.mark_all_replicated();
-        self.transmit_released(now);
-        let last = self.flow_control.release();
-        self.queue_transmit(last);
-    }
-
     /// Handles a decrypted SCTP packet from the client.
     pub(super) fn handle(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
         let Some(packet) = packet::sanitize(packet)? else {
             return Ok(());
         };
-        if self.flow_control.is_overrun_by(&packet) {
+        if self.flow_control.is_overrun_by(&packet) || self.hold.is_overrun_by(&packet) {
             return Err(Discard::LimitReached);
         }
         self.slow_consumer.note_received(&packet);
@@ -335,12 +308,18 @@ impl Sctp {
         {
             return self.handle_restored_packet(now, packet);
         }
-        self.deliver(now, packet)?;
+        self.deliver(now, packet.clone())?;
+        // DATA may share a packet with the COOKIE ECHO.
+        if self.promote(now) {
+            self.start_log(&packet);
+        }
+        self.hold.note_received(&packet, self.streams());
         self.drive(now)
     }
 
     /// Passes a packet to rtc-sctp.
     fn deliver(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
+        let packet = self.forward_tsn.disable_undo(&packet).unwrap_or(packet);
         let endpoint = &mut self.endpoint;
         let handled = contain("sctp", || endpoint.handle(now, PEER, None, packet));
         let Ok(handled) = handled else {
@@ -442,7 +421,6 @@ impl Sctp {
         });
         self.retransmit_handshake(now);
         self.handle_restored_timeout(now);
-        self.hold.handle_timeout(now);
         self.transmit_released(now);
         // Ignore the error. Callers use it only to count discarded packets, and no packet was
         // received here.
@@ -450,6 +428,8 @@ impl Sctp {
             Ok(()) => self.drive(now),
             Err(_) => self.reset_after_panic(),
         };
+        self.events
+            .extend(self.hold.poll_update(now).map(Box::new).map(SctpEvent::Log));
     }
 
     /// Processes association events, flushes the send queues and collects outgoing packets.
@@ -492,7 +472,7 @@ impl Sctp {
             self.forget(&session);
             self.close_channels();
             self.abandon_restored();
-            self.hold.clear();
+            self.hold.reset(None);
             self.flow_control.clear();
         } else {
             self.current = Some(session);
@@ -503,14 +483,14 @@ impl Sctp {
         Ok(())
     }
 
-    /// Switches to a pending SCTP association once its handshake has completed.
-    fn promote(&mut self, now: Instant) {
+    /// Switches to a pending SCTP association once its handshake has completed. Returns whether it did.
+    fn promote(&mut self, now: Instant) -> bool {
         let ready = self
             .pending
             .iter()
             .position(|session| !session.association.is_handshaking());
         let Some(session) = ready.and_then(|at| self.pending.remove(at)) else {
-            return;
+            return false;
         };
         let is_ours = |handle| self.restart.as_ref().is_some_and(|r| r.initiated(handle));
         // Drop the client's earlier handshake attempts. Keep this node's own attempt, which may
@@ -529,8 +509,9 @@ impl Sctp {
         }
         self.close_channels();
         self.abandon_restored();
-        self.hold.clear();
+        self.hold.reset(None);
         self.flow_control.clear();
+        self.forward_tsn = ForwardTsnLimiter::default();
         self.current = Some(session);
         match restarted_channels {
             None => self.open_channels(now),
@@ -543,6 +524,7 @@ impl Sctp {
             }
             Some(channels) => self.open_negotiated(&channels),
         }
+        true
     }
 
     fn collect_pending(&mut self, now: Instant) {
@@ -574,20 +556,10 @@ impl Sctp {
                 Some(restored) if restored.handle() == handle => restored.translate(now, &packet),
                 _ => Some(packet),
             };
-            let packet = packet.and_then(|packet| self.hold.pass(now, packet));
-            let packet = packet.and_then(|packet| self.flow_control.pass(now, packet));
-            self.queue_transmit(packet);
+            if let Some(packet) = packet {
+                self.transmit_or_hold(now, packet);
+            }
         }
-    }
-
-    /// Sends the delayed SACKs that are now due.
-    fn transmit_released(&mut self, now: Instant) {
-        while let Some(packet) = self.hold.poll() {
-            let packet = self.flow_control.pass(now, packet);
-            self.queue_transmit(packet);
-        }
-        let packet = self.flow_control.poll(now);
-        self.queue_transmit(packet);
     }
 
     /// Queues a packet for transmission and records it in the association tracker. Packets are
@@ -611,7 +583,7 @@ impl Sctp {
         self.is_dtls_client = queues.is_dtls_client;
         self.events = queues.events;
         self.hold = queues.hold;
-        self.hold.clear();
+        self.hold.reset(None);
         self.dropped_in = queues.dropped_in;
         self.truncated = queues.truncated;
         Err(Discard::DtlsRefused)
@@ -694,6 +666,10 @@ impl Sctp {
             let Ok(Ok(Some(message))) = read else {
                 return;
             };
+            // It stands for a lossy chunk that the previous home has received.
+            if message.ppi == Ppi::Unknown && self.restored.is_some() {
+                continue;
+            }
             if message.ppi == Ppi::Dcep {
                 if let Ok(bytes) = message.to_payload(self.limits.message_bytes_max) {
                     self.handle_dcep(now, association, id, bytes.freeze());
@@ -716,9 +692,10 @@ impl Sctp {
                     // ACK has not arrived yet.
                     self.confirm(channel);
                     let token = DeliveryToken {
-                        number: match channel {
-                            Channel::Reliable => self.hold.register(),
-                            Channel::Lossy | Channel::DataTrack | Channel::Custom => 0,
+                        unreplicated: if channel.is_lossy() {
+                            None
+                        } else {
+                            self.hold.register(now)
                         },
                         share: self.flow_control.add(now, payload.len()),
                     };
@@ -872,6 +849,7 @@ fn transport_config(limits: &DataLimits) -> TransportConfig {
     TransportConfig::default()
         .with_max_message_size(u32::try_from(limits.message_bytes_max).unwrap_or(u32::MAX))
         .with_timer_config(timers)
+        .with_rack_tlp(true)
 }
 
 fn write_dcep(now: Instant, association: &mut Association, id: u16, message: &Message) {

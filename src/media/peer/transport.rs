@@ -23,8 +23,8 @@ use crate::path::Path;
 use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
 use crate::peer::ice::{CheckMode, Credentials, IceAgent, IceChange, IceState, IceTimeouts};
 use crate::peer::sctp::{
-    AssociationState, ChannelPlan, DataCounts, DataLimits, PreviousAssociation, Sctp, SctpEvent,
-    SendError,
+    AssociationState, ChannelPlan, Confirmation, DataCounts, DataLimits, LogUpdate,
+    PreviousAssociation, ReceiveLog, Sctp, SctpEvent, SendError, Unreplicated,
 };
 use crate::peer::sdp::Setup;
 use crate::peer::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
@@ -94,13 +94,14 @@ pub enum TransportEvent {
         channel: Channel,
         /// The bytes of the reassembled message.
         payload: Bytes,
-        /// The message number to pass to [`Transport::data_replicated`], or 0 if the message's SACK
-        /// does not wait for replication.
-        number: u64,
+        /// Set if the message stays in the receive log until it is replicated.
+        unreplicated: Option<Unreplicated>,
         /// Backpressure guard that adds the message to its sender's count of undelivered bytes.
         /// Drop it after delivery to all recipients.
         share: Share,
     },
+    /// The standbys need this before the next SACK.
+    Log(Box<LogUpdate>),
     /// A local ufrag from before an ICE restart is no longer valid.
     UfragRetired(String),
 }
@@ -311,6 +312,14 @@ impl Transport {
         self.advance_on_path(now);
     }
 
+    /// Continues the previous home's receive log from the standbys' `copies`. Call it before [`Self::restore_channels`].
+    pub fn restore_log(&mut self, now: Instant, copies: &[ReceiveLog]) {
+        if let Some(state) = &mut self.association {
+            self.sctp.restore_log(now, state, copies);
+            self.after_sctp(now);
+        }
+    }
+
     /// Records the data channels that the client has open after a takeover. `sequence` is the last
     /// `DataPacket.sequence` already forwarded.
     ///
@@ -358,8 +367,24 @@ impl Transport {
                 .flat_map(|receiver| receiver.rtcp_indices())
                 .take(STREAMS_MAX)
                 .collect(),
-            sctp: self.sctp.state().or(self.association.as_ref()).cloned(),
+            sctp: self
+                .sctp
+                .state()
+                .or(self.association.as_ref())
+                .map(|state| AssociationState {
+                    log: None,
+                    ..state.clone()
+                }),
         }))
+    }
+
+    /// Like [`Self::export`], with the receive log. The connection must not be used afterwards.
+    pub fn export_final(&mut self) -> Option<TransportSnapshot> {
+        let mut fields = self.export()?.fields().clone();
+        if let Some((state, log)) = fields.sctp.as_mut().zip(self.sctp.hold.log()) {
+            state.log = Some(Box::new(log.clone()));
+        }
+        Some(TransportSnapshot::new(fields))
     }
 
     /// Returns the traffic counters. While they are unchanged, the last snapshot remains valid.
@@ -594,11 +619,12 @@ impl Transport {
     fn after_sctp(&mut self, now: Instant) {
         while let Some(event) = self.sctp.poll_event() {
             self.events.push_back(match event {
+                SctpEvent::Log(update) => TransportEvent::Log(update),
                 SctpEvent::Open(channel) => TransportEvent::ChannelOpen(channel),
                 SctpEvent::Data(channel, payload, token) => TransportEvent::Data {
                     channel,
                     payload,
-                    number: token.number,
+                    unreplicated: token.unreplicated,
                     share: token.share,
                 },
             });
@@ -695,22 +721,9 @@ impl Transport {
         sent
     }
 
-    /// Marks the received message `number` as replicated, so that it can be acknowledged.
-    pub fn data_replicated(&mut self, now: Instant, number: u64) {
-        self.sctp.mark_replicated(now, number);
-        self.after_sctp(now);
-    }
-
-    /// Returns whether the client's latest data messages may be unreplicated, because this node is
-    /// or was partitioned from the cluster.
-    #[must_use]
-    pub fn may_lose_data(&self, now: Instant, was_isolated: bool) -> bool {
-        self.sctp.may_lose(now, was_isolated)
-    }
-
-    /// Marks all received messages as replicated, and sends all delayed SACKs.
-    pub fn all_data_replicated(&mut self, now: Instant) {
-        self.sctp.mark_all_replicated(now);
+    /// Handles the node's answer to a [`TransportEvent::Log`].
+    pub fn confirm_log(&mut self, now: Instant, confirmation: Confirmation) {
+        self.sctp.confirm_log(now, confirmation);
         self.after_sctp(now);
     }
 

@@ -57,8 +57,7 @@ pub struct Outgoing {
     pub body: Body,
     /// Whether the message needs reliable, ordered delivery.
     pub reliable: bool,
-    /// Guard that delays the acknowledgement to the sending client until the destination node has
-    /// the message.
+    /// Lives until the destination node has the message, or is down.
     pub receipt: Option<Receipt>,
     /// Backpressure guard. While the message waits on a congested inter-node link, its bytes count
     /// against the sending client's flow control limit.
@@ -672,7 +671,7 @@ impl Rooms {
         // Cache the message if this node is the sender's standby. A copy for a standby is addressed
         // to the sender itself. Also cache it if this node is the home of any participant in the
         // room, even one that has not resumed yet.
-        let is_standby_copy = deferred::is_standby_copy(&data);
+        let is_standby_copy = data.is_standby_copy();
         let room = self.state.rooms.get(&name);
         if room.is_some_and(|room| is_standby_copy || room.homes.contains_key(&self.node)) {
             self.rooms.entry(name.clone()).or_default();
@@ -838,7 +837,10 @@ impl Rooms {
         match inbound.body {
             // Ignore takeover checkpoints and their acknowledgements, because the caller handles
             // them.
-            Body::Checkpoint(_) | Body::CheckpointAck(_) | Body::Publication(_) => {}
+            Body::Checkpoint(_)
+            | Body::CheckpointAck(_)
+            | Body::LogCopy(_)
+            | Body::Publication(_) => {}
             Body::Data(data) => self.defer(now, from, Deferred::Data(data)),
             Body::ReplayRequest(request) => self.defer(now, from, Deferred::ReplayRequest(request)),
             Body::ReplayEnd(end) => self.defer(now, from, Deferred::ReplayEnd(inbound.boot, end)),

@@ -40,6 +40,9 @@ const HEARTBEAT_STEADY: Duration = Duration::from_millis(900);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the `Welcome` response to `Hello`.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node is down after this much silence, plus two failure timeouts. If this node is the one that is cut off,
+/// its clients have left by then.
+const DOWN_AFTER: Duration = Duration::from_secs(4);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
@@ -50,6 +53,7 @@ pub(super) struct LinkContext {
     /// Link heartbeats are sent less often while every node has responded to a ping within this
     /// time.
     pub(super) steady_within: Duration,
+    pub(super) failure_timeout: Duration,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -192,13 +196,46 @@ impl LinkTask {
                     self.update_health(|health| health.connected = false);
                     info!(peer = %self.node, reason = ended, "mesh link is down");
                 }
-                Err(reason) => debug!(peer = %self.node, %reason, "mesh link cannot be opened"),
+                Err(reason) => {
+                    debug!(peer = %self.node, %reason, "mesh link cannot be opened");
+                    if self.has_failed() {
+                        self.queue.set_failed();
+                    }
+                }
             }
+            self.drop_deliveries_if_down();
             let pause = retry.mul_f64(0.5 + rand::random::<f64>() / 2.0);
             tokio::select! {
                 () = tokio::time::sleep(pause) => retry = (retry * 2).min(RETRY_MAX),
                 () = self.reconnect.notified() => retry = RETRY_MIN,
             }
+        }
+    }
+
+    fn has_failed(&self) -> bool {
+        let health = lock(&self.context.health)
+            .get(&self.node)
+            .copied()
+            .unwrap_or_default();
+        let limit = DOWN_AFTER + 2 * self.context.failure_timeout;
+        health
+            .last_response
+            .or(health.since)
+            .is_some_and(|at| at.elapsed() >= limit)
+            || self
+                .context
+                .liveness
+                .of(self.node)
+                .is_some_and(|peer| peer.refusals > 0 && peer.reached < peer.refused_at)
+    }
+
+    /// The frames stay buffered, but their senders must not keep copies for a node that may never return.
+    fn drop_deliveries_if_down(&mut self) {
+        if self.queue.is_down() {
+            self.buffer
+                .frames
+                .iter_mut()
+                .for_each(|frame| frame.delivery = None);
         }
     }
 
@@ -318,6 +355,7 @@ impl LinkTask {
                     None => return "link removed",
                 },
                 _ = heartbeat.tick() => {
+                    self.drop_deliveries_if_down();
                     self.context.metrics.mesh_dropped.inc_by(lossy.take_dropped());
                     if last_response.elapsed() > IDLE_TIMEOUT {
                         return "no answer";

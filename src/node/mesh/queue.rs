@@ -1,17 +1,20 @@
 //! The send queue of an inter-node link, bounded in bytes.
 //!
 //! Lossy and replayed messages have lower limits, so they cannot crowd out new reliable messages.
+//! Copies for a standby wait for the next batch, because a wakeup of both nodes costs more than many copies.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_media::backlog::Share;
 use flotilla_model::id::BootId;
+use flotilla_raft::interval::next_aligned_tick;
 use prost::Message as _;
-use tokio::sync::mpsc;
+use tokio::sync::Notify;
 
 use super::{Body, lock};
+use crate::clock::sleep_until;
 use crate::receipt::Delivery;
 
 /// Maximum queued bytes. Above it, new messages are dropped and counted.
@@ -23,6 +26,10 @@ const BYTES_REPLAY_MAX: usize = BYTES_MAX / 2;
 const BYTES_LOSSY_MAX: usize = 1024 * 1024;
 /// Queued bytes above which the link is congested and applies backpressure to senders.
 const BYTES_CONGESTED: usize = 1024 * 1024;
+/// Interval of the batches. All links share its phase.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Queued bytes at which a batch is full.
+const BATCH_BYTES: usize = 64 * 1024;
 /// Memory overhead per message in bytes.
 const BYTES_OVERHEAD: usize = 256;
 
@@ -48,10 +55,15 @@ impl Queued {
         }
     }
 
+    fn may_wait(&self) -> bool {
+        self.body.is_copy() && !matches!(&self.body, Body::LogCopy(copy) if copy.is_urgent)
+    }
+
     fn len(&self) -> usize {
         let body = match &self.body {
             Body::Data(data) => data.encoded_len(),
             Body::Publication(publication) => publication.encoded_len(),
+            Body::LogCopy(copy) => copy.encoded_len(),
             Body::Speakers(speakers) => speakers.encoded_len(),
             Body::Checkpoint(checkpoint) => checkpoint.encoded_len(),
             Body::ReplayRequest(request) => request.encoded_len(),
@@ -66,87 +78,176 @@ impl Queued {
 }
 
 /// The sending half of a link's queue.
-pub(super) struct Queue {
-    sender: mpsc::UnboundedSender<(usize, Queued)>,
-    load: Arc<Load>,
-}
-
-/// State shared by the queue's sender and receiver.
-#[derive(Default)]
-struct Load {
-    bytes: AtomicUsize,
-    /// Whether the link is connected. A disconnected link applies no backpressure.
-    is_up: AtomicBool,
-    /// One guard per message that was queued during congestion. A guard applies backpressure to the
-    /// message's sender until `QueueReceiver` drops it.
-    shares: Mutex<Vec<Share>>,
-}
+pub(super) struct Queue(Arc<Shared>);
 
 /// The receiving half of a link's queue.
-pub(super) struct QueueReceiver {
-    receiver: mpsc::UnboundedReceiver<(usize, Queued)>,
-    load: Arc<Load>,
+pub(super) struct QueueReceiver(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// The messages with their sizes.
+    messages: VecDeque<(usize, Queued)>,
+    bytes: usize,
+    /// Number of messages that the link may take now.
+    ready: usize,
+    /// When the others become ready.
+    batch_at: Option<Instant>,
+    /// One guard per message that was queued during congestion. Each applies backpressure to its message's sender.
+    shares: Vec<Share>,
+    /// Whether the link is connected. A disconnected link applies no backpressure.
+    is_up: bool,
+    has_failed: bool,
+    is_lost: bool,
+    is_closed: bool,
+}
+
+impl State {
+    const fn is_down(&self) -> bool {
+        self.has_failed || self.is_lost
+    }
+
+    fn drop_deliveries(&mut self) {
+        self.messages
+            .iter_mut()
+            .for_each(|(_, queued)| queued.delivery = None);
+    }
+
+    fn pop(&mut self) -> Option<Queued> {
+        if self.batch_at.is_some_and(|at| at <= Instant::now()) {
+            // A timer that stays set saves the wakeup by the next batch's first message.
+            self.batch_at = (self.ready < self.messages.len()).then(next_batch);
+            self.ready = self.messages.len();
+        }
+        self.ready = self.ready.checked_sub(1)?;
+        let (len, queued) = self.messages.pop_front()?;
+        self.bytes -= len;
+        if self.bytes <= BYTES_CONGESTED {
+            self.shares.clear();
+        }
+        Some(queued)
+    }
+}
+
+fn next_batch() -> Instant {
+    next_aligned_tick(BATCH_INTERVAL).into_std()
 }
 
 impl Queue {
     /// Creates an empty queue and returns both halves.
     pub(super) fn new() -> (Self, QueueReceiver) {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        let load = Arc::<Load>::default();
-        let waiting = QueueReceiver {
-            receiver,
-            load: load.clone(),
-        };
-        (Self { sender, load }, waiting)
+        let shared = Arc::<Shared>::default();
+        (Self(shared.clone()), QueueReceiver(shared))
     }
 
     /// Queues a message. Returns false if the queue is full or closed.
-    pub(super) fn push(&self, queued: Queued) -> bool {
-        if self.load.bytes.load(Ordering::Relaxed) > queued.limit() {
+    pub(super) fn push(&self, mut queued: Queued) -> bool {
+        let len = queued.len();
+        let mut state = lock(&self.0.state);
+        if state.is_closed || state.bytes > queued.limit() {
             return false;
         }
-        let len = queued.len();
-        self.load.bytes.fetch_add(len, Ordering::Relaxed);
-        self.sender.send((len, queued)).is_ok()
+        if state.is_down() {
+            queued.delivery = None;
+        }
+        state.bytes += len;
+        let waits = queued.may_wait() && state.bytes < BATCH_BYTES;
+        state.messages.push_back((len, queued));
+        if !waits {
+            state.ready = state.messages.len();
+        } else if state.batch_at.is_none() {
+            state.batch_at = Some(next_batch());
+        } else {
+            return true;
+        }
+        drop(state);
+        self.0.changed.notify_one();
+        true
     }
 
     /// Keeps the `share` guard alive while the link is congested. This applies backpressure to the
     /// client that sent the message.
     pub(super) fn hold_while_congested(&self, share: Share) {
-        let mut shares = lock(&self.load.shares);
-        // Check for congestion under the lock. Otherwise the queue could drain and release its
-        // guards just before this push, leaving the client paused.
-        if self.load.is_congested() && self.load.is_up.load(Ordering::Relaxed) {
-            shares.push(share);
+        let mut state = lock(&self.0.state);
+        if state.bytes > BYTES_CONGESTED && state.is_up {
+            state.shares.push(share);
+        }
+    }
+
+    /// Returns whether the node is lost or has failed. The queue then keeps no deliveries.
+    pub(super) fn is_down(&self) -> bool {
+        lock(&self.0.state).is_down()
+    }
+
+    pub(super) fn set_lost(&self, is_lost: bool) {
+        let mut state = lock(&self.0.state);
+        state.is_lost = is_lost;
+        if is_lost {
+            state.drop_deliveries();
         }
     }
 }
 
-impl Load {
-    fn is_congested(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > BYTES_CONGESTED
+impl Drop for Queue {
+    fn drop(&mut self) {
+        lock(&self.0.state).is_closed = true;
+        self.0.changed.notify_one();
     }
 }
 
 impl QueueReceiver {
     /// Receives the next message. Returns `None` once the queue is closed and empty. Cancel safe.
     pub(super) async fn next(&mut self) -> Option<Queued> {
-        let (len, queued) = self.receiver.recv().await?;
-        let before = self.load.bytes.fetch_sub(len, Ordering::Relaxed);
-        if before > BYTES_CONGESTED && !self.load.is_congested() {
-            lock(&self.load.shares).clear();
+        loop {
+            let batch_at = {
+                let mut state = lock(&self.0.state);
+                let next = state.pop();
+                if next.is_some() || state.is_closed && state.messages.is_empty() {
+                    return next;
+                }
+                state.batch_at
+            };
+            tokio::select! {
+                () = self.0.changed.notified() => {}
+                () = sleep_until(batch_at) => {}
+            }
         }
-        Some(queued)
     }
 
     /// Records whether the link is connected. A disconnect unblocks all senders that this queue was
     /// throttling.
     pub(super) fn set_up(&self, is_up: bool) {
-        let mut shares = lock(&self.load.shares);
-        self.load.is_up.store(is_up, Ordering::Relaxed);
-        if !is_up {
-            shares.clear();
+        let mut state = lock(&self.0.state);
+        state.is_up = is_up;
+        if is_up {
+            state.has_failed = false;
+        } else {
+            state.shares.clear();
         }
+    }
+
+    /// Marks the node as down until the link is connected again.
+    pub(super) fn set_failed(&self) {
+        let mut state = lock(&self.0.state);
+        if !std::mem::replace(&mut state.has_failed, true) {
+            state.drop_deliveries();
+        }
+    }
+
+    /// See [`Queue::is_down`].
+    pub(super) fn is_down(&self) -> bool {
+        lock(&self.0.state).is_down()
+    }
+}
+
+impl Drop for QueueReceiver {
+    fn drop(&mut self) {
+        lock(&self.0.state).is_closed = true;
     }
 }
 
@@ -215,6 +316,58 @@ mod tests {
         waiting.set_up(false);
         queue.hold_while_congested(backlog.add(1));
         assert_eq!(backlog.bytes(), 0);
+    }
+
+    fn copy() -> Queued {
+        Queued {
+            body: Body::LogCopy(proto::LogCopy::default()),
+            ..data("", true)
+        }
+    }
+
+    #[tokio::test]
+    async fn copies_wait_for_the_timer_a_full_batch_or_another_message() {
+        let (queue, mut waiting) = Queue::new();
+        let ready = || lock(&queue.0.state).ready;
+        assert!(queue.push(copy()) && queue.push(copy()));
+        assert_eq!(ready(), 0);
+        assert!(waiting.next().await.is_some());
+        assert_eq!(ready(), 1);
+        assert!(
+            queue.push(copy())
+                && queue.push(Queued {
+                    body: Body::ReplayEnd(Default::default()),
+                    ..copy()
+                })
+        );
+        assert_eq!(ready(), 3);
+        let batch = (0..1000)
+            .take_while(|_| queue.push(copy()) && ready() == 3)
+            .count();
+        assert!((200..300).contains(&batch), "{batch}");
+    }
+
+    #[test]
+    fn receipt_is_dropped_unconfirmed_while_the_node_is_down() {
+        let (queue, waiting) = Queue::new();
+        let guard = Arc::new(());
+        let push = || {
+            let held = guard.clone();
+            let receipt = crate::receipt::Receipt::new(move || panic!("confirmed {held:?}"));
+            queue.push(Queued {
+                delivery: Some(receipt.delivery()),
+                ..copy()
+            });
+            drop(receipt);
+            Arc::strong_count(&guard) - 1
+        };
+        assert_eq!(push(), 1);
+        waiting.set_failed();
+        assert_eq!(push(), 0);
+        waiting.set_up(true);
+        assert_eq!(push(), 1);
+        queue.set_lost(true);
+        assert_eq!(push(), 0);
     }
 
     #[test]

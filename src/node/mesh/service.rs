@@ -21,7 +21,7 @@ use super::proto::mesh_server::Mesh;
 use super::proto::{
     Acknowledgement, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
     EnrollRequest, Frame, HeartbeatReply, Hello, IndirectPingReply, IndirectPingRequest, LinkReply,
-    LinkRequest, PingReply, PingRequest, TunnelChunk, Welcome, link_reply, link_request,
+    LinkRequest, LogCopy, PingReply, PingRequest, TunnelChunk, Welcome, link_reply, link_request,
 };
 use super::{Body, Inbound, LocalHealth, LocalNode, lock, tunnel};
 use crate::telemetry::Metrics;
@@ -30,9 +30,8 @@ use crate::telemetry::Metrics;
 const REPLIES_MAX: usize = 64;
 /// Maximum number of frames between acknowledgements.
 const ACKNOWLEDGE_EVERY: u64 = 64;
-/// Delay before acknowledging a data frame. The delay is short, because the sending node waits for
-/// this acknowledgement before it acknowledges the message to its client.
-const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(1);
+/// Delay before acknowledging a data frame. After 25 ms, its sender would also copy the message to a standby.
+const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(10);
 /// Maximum acknowledgement delay for any frame.
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(50);
 /// Upper limit for the timeout that a caller requests for an indirect ping.
@@ -69,6 +68,9 @@ pub trait Claims: Send + Sync {
     /// Handles a takeover claim. Ends the participant's local session, if any, and returns the
     /// participant's stored state.
     async fn claim(&self, request: ClaimRequest) -> ClaimReply;
+
+    /// Stores a receive log for later claims.
+    fn store_log(&self, copy: LogCopy);
 }
 
 /// The gRPC service for inter-node links, pings, tunnels, enrollment and takeover claims.
@@ -171,12 +173,15 @@ impl Shared {
         let mut handled = sequence;
         let mut acknowledged = sequence;
         let mut is_soon = false;
+        let mut is_awaited = false;
         let mut due = tokio::time::interval(ACKNOWLEDGE_AFTER);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {
+                biased;
                 message = requests.message() => message?,
-                _ = due.tick(), if handled > acknowledged => {
+                () = async { if !is_awaited { due.tick().await; } }, if handled > acknowledged => {
+                    is_awaited = false;
                     is_soon = false;
                     acknowledged = handled;
                     acknowledge(&replies, handled).await?;
@@ -185,6 +190,8 @@ impl Shared {
             };
             match message.and_then(|request| request.message) {
                 Some(link_request::Message::Frame(frame)) => {
+                    // A client's SACK waits for a batch, so its last frame is acknowledged at once.
+                    is_awaited |= frame.body.as_ref().is_some_and(Body::is_copy);
                     let is_data = frame.sequence != 0 && matches!(frame.body, Some(Body::Data(_)));
                     if is_data && !std::mem::replace(&mut is_soon, true) {
                         due.reset_after(ACKNOWLEDGE_DATA_AFTER);
@@ -231,7 +238,10 @@ impl Shared {
             return Some(sender.sequence);
         }
         self.config.metrics.mesh_received.inc();
-        if let Some(body) = frame.body {
+        if let Some(Body::LogCopy(copy)) = frame.body {
+            // The queue would let a claim overtake an acknowledged copy.
+            self.config.claims.store_log(copy);
+        } else if let Some(body) = frame.body {
             let inbound = Inbound {
                 from,
                 boot: sender.boot,

@@ -23,6 +23,8 @@ struct NoClaims;
 
 #[tonic::async_trait]
 impl Claims for NoClaims {
+    fn store_log(&self, _: proto::LogCopy) {}
+
     async fn claim(&self, _: proto::ClaimRequest) -> proto::ClaimReply {
         proto::ClaimReply::default()
     }

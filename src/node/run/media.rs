@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use flotilla_control::liveness::lease::Lease;
 use flotilla_media::engine::EngineConfig;
@@ -14,11 +14,6 @@ use tokio::sync::mpsc;
 
 use super::{ClientRuntime, Member, Start};
 use crate::shard::{ShardCommand, ShardEvent, Shards};
-
-/// Maximum time to withhold a SACK while a client's reliable message is replicated to other nodes.
-/// The value is well below the clients' 400 ms retransmission timeout. The limit does not apply
-/// while this node may be partitioned.
-const ACK_HOLD_MAX: Duration = Duration::from_millis(100);
 
 /// The running shards.
 pub(super) struct Media {
@@ -89,8 +84,7 @@ impl Media {
                 set.with(&codec.mime, &codec.fmtp)
             });
         }
-        engine.data.hold_max = ACK_HOLD_MAX;
-        engine.data.reachability = Some(lease.reachability().clone());
+        engine.data.delays_sacks = true;
         let (statistics, reports) = mpsc::channel(crate::stats::REPORTS_MAX);
         let (shards, events) = Shards::start(
             sockets,

@@ -14,9 +14,9 @@ use flotilla_model::id::{Epoch, Identity, NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
 
 use flotilla_signal::connect::{Connect, JoinParameters};
-use flotilla_signal::media::{self, Channel, Target};
+use flotilla_signal::media::{self, Target};
 use flotilla_signal::quirks::quirks;
-use flotilla_signal::session::{Adopting, Output, Resuming, Session, may_adopt, may_rejoin};
+use flotilla_signal::session::{Adopting, Resuming, Session, may_adopt, may_rejoin};
 use flotilla_signal::token::Claims;
 use tokio::sync::oneshot;
 use tracing::info;
@@ -24,9 +24,7 @@ use tracing::info;
 use super::task::{PendingClaim, Task};
 use super::{Link, Sessions};
 use crate::clock::{wait_until, wall_clock_ms};
-use crate::inbox::{Inbox, InboxReceiver, Message};
-use crate::receipt::Pending;
-
+use crate::inbox::Inbox;
 use crate::takeover::claim::Claim;
 use crate::takeover::{SessionRef, proxy};
 
@@ -368,6 +366,7 @@ impl Task {
                 })
                 .await;
         }
+        self.check_replicas(target);
         self.update_standby(false).await;
     }
 
@@ -388,7 +387,7 @@ impl Task {
 
     /// If the participant has a new home, closes the local peer connections and forwards the
     /// client's packets to that home.
-    pub(super) async fn start_proxy(&mut self, receiver: &mut InboxReceiver) {
+    pub(super) async fn start_proxy(&mut self) {
         if !self.session.kind().has_signalling() {
             // An encoder that has followed its standby must get no `close_notify` from this node.
             if self.session.is_restored_by_standby()
@@ -419,33 +418,7 @@ impl Task {
         let takeover = self.node.takeover.clone();
         if let Some(new_home) = takeover.new_home(&session) {
             let snapshots = proxy::start(&session, new_home).await;
-            self.flush_reliable(receiver);
             takeover.offer_proxy(&session, new_home, &snapshots);
         }
-    }
-
-    /// Forwards the client's reliable messages that are still in the inbox. The engine has
-    /// acknowledged them, so they must not be lost.
-    fn flush_reliable(&mut self, receiver: &mut InboxReceiver) {
-        while let Some(message) = receiver.try_receive() {
-            match message {
-                Message::Sent {
-                    channel: Channel::Reliable,
-                    payload,
-                    ..
-                } => self.session.forward_acknowledged_data(&payload),
-                // Dropping it would answer the claim before these messages and the proxy offer are stored.
-                Message::Release(_, done) => self.on_release = Some(done),
-                _ => {}
-            }
-        }
-        while let Some(output) = self.session.poll() {
-            if let Output::Data(data) = output {
-                self.node
-                    .hub
-                    .distribute(self.session.room(), data, Pending::default());
-            }
-        }
-        self.count_discards();
     }
 }

@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_control::stats::Subject;
 use flotilla_control::stats::diagnosis::Summary;
+use flotilla_control::takeover::replicas::Replicas;
 use flotilla_media::backlog::Share;
-use flotilla_media::command::{Command as EngineCommand, PeerId};
+use flotilla_media::command::Command as EngineCommand;
 use flotilla_model::State;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Reply};
@@ -43,7 +44,7 @@ use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::peers::{self, SessionKey, Transports};
 use crate::proposal::new_request;
 use crate::receipt::{Pending, Receipt};
-use crate::shard::{Assignment, ShardCommand, ShardHandle};
+use crate::shard::{Assignment, ShardCommand};
 use crate::takeover::checkpoint::CheckpointSender;
 use crate::telemetry::sessions::SessionMeter;
 
@@ -99,11 +100,12 @@ pub(super) struct Task {
     /// connections.
     transports: Transports,
     pub(super) checkpoints: CheckpointSender,
+    /// The nodes that store each connection's receive log, from its first update on.
+    pub(super) replicas: [Option<Replicas>; 2],
     /// Set when another node claims this session. The task that handles the claim waits on this
     /// channel until the session has ended.
-    pub(super) on_release: Option<oneshot::Sender<()>>,
-    /// Delays the acknowledgement of the client's current data message until all destination nodes
-    /// have the message.
+    on_release: Option<oneshot::Sender<()>>,
+    /// Keeps the client's current data message in its receive log until all destination nodes have it.
     receipt: Option<Receipt>,
     /// Backpressure guard of the data message being handled.
     share: Option<Share>,
@@ -143,6 +145,7 @@ impl Task {
             former: Default::default(),
             transports: Transports::default(),
             checkpoints: CheckpointSender::new(node.takeover.clone()),
+            replicas: Default::default(),
             on_release: None,
             receipt: None,
             share: None,
@@ -171,7 +174,7 @@ impl Task {
             .catch_unwind()
             .await;
         if outcome.is_ok() {
-            self.start_proxy(&mut receiver).await;
+            self.start_proxy().await;
         }
         node.hub.unregister(&room, &sid, &self.inbox);
         let reason = self.ended.unwrap_or(LeaveReason::StateMismatch);
@@ -285,7 +288,7 @@ impl Task {
         }
     }
 
-    pub(super) fn count_discards(&mut self) {
+    fn count_discards(&mut self) {
         let present = self.session.discards();
         if present == self.discards {
             return;
@@ -337,14 +340,14 @@ impl Task {
                     .handle_event(&event, self.session.identity(), room);
                 self.session.handle(now, Input::Media(event));
             }
+            Message::Log(target, update) => self.copy_log(now, target, &update),
             Message::Sent {
-                target,
                 channel,
                 payload,
-                number,
+                unreplicated,
                 share,
             } => {
-                self.receipt = receipt_of(&self.shard.handle, self.key.peer(target), number);
+                self.receipt = unreplicated.map(|guard| Receipt::new(move || drop(guard)));
                 self.share = Some(share);
                 let event = signal_media::Event::Data { channel, payload };
                 self.session.handle(now, Input::Media(event));
@@ -708,21 +711,6 @@ async fn finish<T>(pending: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>
         Some(pending) => pending.await,
         None => std::future::pending().await,
     }
-}
-
-/// Creates a guard that notifies the media engine once all destination nodes have data message
-/// `number`. Returns `None` for number 0, which needs no notification.
-fn receipt_of(shard: &ShardHandle, peer: PeerId, number: u64) -> Option<Receipt> {
-    if number == 0 {
-        return None;
-    }
-    let shard = shard.clone();
-    Some(Receipt::new(move || {
-        // Drop the notification if the shard's queue is full. The engine then acknowledges the
-        // client's message after a timeout.
-        let safe = EngineCommand::DataReplicated { peer, number };
-        let _ = shard.offer(ShardCommand::Engine(safe));
-    }))
 }
 
 /// Returns an enum variant's name for logging, without its fields, which may be secret or long.

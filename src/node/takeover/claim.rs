@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::takeover::claim::{Claimant, Link, Move, Reply, Report, Responder, Response};
 use flotilla_control::takeover::{CheckpointInfo, Mode};
-use flotilla_media::peer::snapshot::ConnectionSnapshot;
+use flotilla_media::peer::sctp::ReceiveLog;
+use flotilla_media::peer::snapshot::{ConnectionSnapshot, decode};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 
 use flotilla_signal::session::{Claimed, RestoredTracks};
@@ -22,7 +23,7 @@ use tracing::info;
 use super::{SessionRef, Takeover};
 
 use crate::mesh::Claims;
-use crate::mesh::proto::{ClaimReply, ClaimRequest};
+use crate::mesh::proto::{ClaimReply, ClaimRequest, LogCopy};
 use crate::peers::Transports;
 use crate::shard::ShardCommand;
 
@@ -53,6 +54,25 @@ impl Reply for ClaimReply {
             dispatched: self.in_room.then_some(self.last_sequence),
             reached: self.reached.max(self.last_sequence),
         }
+    }
+}
+
+impl ClaimReply {
+    /// Returns all copies of receive logs in the replies to one claim.
+    #[must_use]
+    pub fn receive_logs(replies: &[Self]) -> Vec<ReceiveLog> {
+        let newest = replies.iter().map(|reply| reply.epoch).max();
+        let copies = replies.iter().flat_map(|reply| &reply.logs);
+        copies
+            .filter_map(|copy| {
+                let mut log: ReceiveLog = decode(&copy.log).ok()?;
+                // A home in another region, or of version 0.1.0, has sent checkpoints but no log.
+                if Some(copy.epoch) < newest {
+                    log.mark_outdated();
+                }
+                Some(log)
+            })
+            .collect()
     }
 }
 
@@ -130,7 +150,8 @@ impl Takeover {
             Some(Box::new(snapshot.transport))
         };
         let newest = outcome.connections;
-        let transports = Transports {
+        let mut transports = Transports {
+            logs: Vec::new(),
             publisher: newest.and_then(|newest| open(&newest.publisher)),
             subscriber: newest.and_then(|newest| open(&newest.subscriber)),
             descriptions: newest.and_then(|newest| self.cipher.open(sid, &newest.descriptions)),
@@ -157,6 +178,7 @@ impl Takeover {
             restored,
         };
 
+        transports.logs = ClaimReply::receive_logs(claimant.replies());
         self.history.adopted(sid, *epoch, mode);
         info!(
             epoch = epoch.0,
@@ -268,6 +290,10 @@ impl Takeover {
 
 #[tonic::async_trait]
 impl Claims for Takeover {
+    fn store_log(&self, copy: LogCopy) {
+        self.store.put_log(Instant::now(), copy);
+    }
+
     async fn claim(&self, request: ClaimRequest) -> ClaimReply {
         let room = RoomName(request.room.clone());
         let sid = ParticipantSid(request.sid.clone());

@@ -20,8 +20,7 @@ use crate::mesh::proto;
 use crate::shard::ShardCommand;
 
 /// Makes the shard close a session's peer connections and forward the client's packets to the new
-/// home. Returns the connection snapshots. By then, every data message received on those
-/// connections is in the session's inbox.
+/// home. Returns the connection snapshots. Their receive logs have the messages that the session has not forwarded.
 pub(crate) async fn start(
     session: &SessionRef,
     new_home: NodeId,
@@ -31,7 +30,7 @@ pub(crate) async fn start(
         .shard
         .send(ShardCommand::StartProxy(session.key, new_home, reply))
         .await;
-    // No timeout: a late shard still acknowledges the messages, so the session must stay to forward them.
+    // No timeout: dropping the session's inbox earlier would release its messages from the logs.
     snapshots.await.unwrap_or_default()
 }
 

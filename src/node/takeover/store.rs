@@ -7,6 +7,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use flotilla_media::peer::sctp::ReceiveLog;
+use flotilla_media::peer::snapshot::{decode, encode};
 use flotilla_model::State;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
@@ -44,6 +46,8 @@ struct Entry {
     /// The participant's room, if a checkpoint has named it.
     room: Option<RoomName>,
     checkpoint: Option<StoredCheckpoint>,
+    /// The receive logs of the publisher and subscriber connections.
+    logs: [Option<Box<StoredLog>>; 2],
     /// The epoch and arrival time of the last takeover claim from another node.
     claim: Option<(Epoch, Instant)>,
     proxy: Option<Box<Proxy>>,
@@ -54,6 +58,13 @@ struct Entry {
     reservation: Option<Reservation>,
     /// The epoch for which this node last used a reservation.
     restored: Option<Epoch>,
+}
+
+struct StoredLog {
+    /// The newest epoch that has contributed to it.
+    epoch: u64,
+    updated_at: Instant,
+    log: Option<ReceiveLog>,
 }
 
 /// A request to forward a client's packets to its new home. The forwarding may already have
@@ -103,6 +114,27 @@ impl Store {
         }
         let stored = &mut entry.checkpoint;
         stored.get_or_insert_default().merge(now, checkpoint)
+    }
+
+    /// Merges a copy into the stored receive log. Ignores a home whose successor has already sent its whole log.
+    pub fn put_log(&self, now: Instant, copy: proto::LogCopy) {
+        let Ok(log) = decode::<ReceiveLog>(&copy.log) else {
+            return;
+        };
+        let mut entries = self.lock();
+        let entry = entries.entry(ParticipantSid(copy.sid)).or_default();
+        let stored = entry.logs[usize::from(copy.is_subscriber)].get_or_insert_with(|| {
+            Box::new(StoredLog {
+                epoch: 0,
+                updated_at: now,
+                log: None,
+            })
+        });
+        if stored.epoch <= copy.epoch {
+            stored.epoch = copy.epoch;
+            stored.updated_at = now;
+            log.merge_into(&mut stored.log);
+        }
     }
 
     /// Runs `update` on a local connection's pending reservations of SRTP packet indices. A
@@ -169,7 +201,22 @@ impl Store {
         reply: proto::ClaimReply,
     ) -> proto::ClaimReply {
         let parts = self.checkpoint(sid).unwrap_or_default().parts;
+        let entries = self.lock();
+        let logs = entries
+            .get(sid)
+            .into_iter()
+            .flat_map(|entry| &entry.logs)
+            .flatten();
         proto::ClaimReply {
+            logs: logs
+                .filter_map(|stored| {
+                    Some(proto::LogCopy {
+                        epoch: stored.epoch,
+                        log: encode(stored.log.as_ref()?).into(),
+                        ..Default::default()
+                    })
+                })
+                .collect(),
             epoch: parts.epoch,
             descriptions: if parts.subscriber.is_empty() {
                 parts.publisher_descriptions
@@ -269,11 +316,15 @@ impl Store {
             if entry.checkpoint.is_none() {
                 entry.claim.take_if(|(_, at)| *at + RETENTION <= now);
                 entry.reservation = None;
+                for log in &mut entry.logs {
+                    log.take_if(|log| log.updated_at + RETENTION <= now);
+                }
             }
             entry.proxy.take_if(|proxy| proxy.expires <= now);
             entry.checkpoint.is_some()
                 || is_needed
                 || entry.claim.is_some()
+                || entry.logs.iter().any(Option::is_some)
                 || entry.proxy.is_some()
         });
     }

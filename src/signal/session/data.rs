@@ -26,6 +26,9 @@ pub(super) struct Channels {
     queue_bytes_max: usize,
     /// Highest data message sequence number accepted from the client.
     sequence: u32,
+    /// Highest number that every node of the room had at the takeover. A lower one may still be missing
+    /// for a recipient on the previous home, so only recipients drop repeats of those.
+    forwarded: u32,
     /// Highest data message sequence number that a previous home may have acknowledged to the
     /// client.
     acknowledged: u32,
@@ -54,6 +57,7 @@ impl Channels {
             queues: Default::default(),
             queue_bytes_max,
             sequence: 0,
+            forwarded: 0,
             acknowledged: 0,
             received: BTreeMap::new(),
         }
@@ -76,7 +80,7 @@ impl Channels {
     /// Returns the highest sequence number accepted from the client. The client retransmits later
     /// messages after a resume.
     pub(super) fn last_sequence(&self) -> u32 {
-        self.sequence
+        self.sequence.max(self.forwarded)
     }
 
     /// Returns the sender's highest sequence number delivered to the client, or 0 if there is none.
@@ -87,13 +91,13 @@ impl Channels {
     /// Returns the highest data message sequence number that may have been acknowledged to the
     /// client.
     pub(super) fn acknowledged(&self) -> u32 {
-        self.acknowledged.max(self.sequence)
+        self.acknowledged.max(self.last_sequence())
     }
 
     /// Restores the data message sequence numbers after a takeover: the highest that the previous
     /// home accepted, and the highest that it acknowledged.
     pub(super) fn restore(&mut self, sequence: u32, acknowledged: u32) {
-        self.sequence = sequence;
+        self.forwarded = sequence;
         self.acknowledged = acknowledged;
     }
 }
@@ -130,7 +134,8 @@ impl Live {
                 return;
             }
             tracing::trace!(sequence = routing.sequence, "data message received");
-            let last = std::mem::replace(&mut self.channels.sequence, routing.sequence);
+            let last = self.channels.last_sequence();
+            self.channels.sequence = routing.sequence;
             if last
                 .checked_add(1)
                 .is_some_and(|next| next < routing.sequence)

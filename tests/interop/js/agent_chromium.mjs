@@ -103,6 +103,7 @@ for await (const line of createInterface({ input: process.stdin })) {
   if (command.do === 'join') await page.evaluate((asked) => window.agent.join(asked), command);
   else if (command.do === 'leave') await page.evaluate(() => window.agent.leave());
   else if (command.do === 'republish') await page.evaluate(() => window.agent.republish());
+  else if (command.do === 'stream') await page.evaluate((count) => window.agent.stream(count), command.bytes);
   else if (command.do === 'talk') await page.evaluate((asked) => window.agent.talk(asked), command);
   else if (command.do === 'simulate') await page.evaluate((name) => window.agent.simulate(name), command.scenario);
   else break;

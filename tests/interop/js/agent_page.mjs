@@ -106,10 +106,31 @@ function makeVideo(stop) {
   return generator;
 }
 
+async function sha256(bytes) {
+  const digest = new Uint8Array(await crypto.subtle.digest('SHA-256', bytes));
+  return Array.from(digest, (byte) => byte.toString(16).padStart(2, '0')).join('');
+}
+
+/** Sends random bytes as a stream whose name is their SHA-256. */
+async function stream(count) {
+  const content = new Uint8Array(count).map(() => Math.random() * 256);
+  const writer = await session.room.localParticipant.streamBytes({ name: await sha256(content), topic: 'file' });
+  await writer.write(content);
+  await writer.close();
+}
+
+async function readStream(reader) {
+  reporter.event('stream_began');
+  const content = await new Blob(await reader.readAll()).arrayBuffer();
+  reporter.event('stream_ended', { bytes: content.byteLength, whole: (await sha256(content)) === reader.info.name });
+}
+
 async function join({ url, token, hears, pause }) {
   const room = new Room({ adaptiveStream: false, dynacast: false });
   const abort = new AbortController();
   session = { room, abort, elements: new Set() };
+  // The oldest SDK has no streams.
+  room.registerByteStreamHandler?.('file', readStream);
   for (const [name, event] of Object.entries(events)) {
     room.on(event, (...args) => {
       const subject = args.find((arg) => arg?.identity !== undefined && arg !== room.localParticipant)?.identity;
@@ -251,4 +272,4 @@ window.addEventListener('unhandledrejection', ({ reason }) =>
   reporter.event('rejection', { text: String(reason) }),
 );
 const simulate = (scenario) => session.room.simulateScenario(scenario);
-window.agent = { version, join, leave, republish, talk, simulate, flush: () => reporter.flush(), now: () => performance.now() };
+window.agent = { version, join, leave, republish, talk, simulate, stream, flush: () => reporter.flush(), now: () => performance.now() };

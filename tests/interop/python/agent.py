@@ -2,7 +2,7 @@
 
 usage: agent.py
 stdin   {"do": "join", "url": …, "token": …, "hears": null or [IDENTITY, …], "pause": MS} | {"do": "leave"} | {"do": "quit"}
-        {"do": "simulate", "scenario": "force-tcp"}
+        {"do": "simulate", "scenario": "force-tcp"} | {"do": "stream", "bytes": COUNT}
         A join with "camera": false publishes no video.
 stdout  events and arrival times, in CLOCK_MONOTONIC milliseconds; arrival times are batched every 250 ms
 
@@ -13,7 +13,9 @@ Video frames carry a counter, and a receiver records the time of each change.
 
 import asyncio
 import contextlib
+import hashlib
 import json
+import os
 import sys
 import time
 
@@ -110,6 +112,7 @@ class Agent:
             room.on("track_published", lambda publication, remote: self.choose(publication, remote, hears))
             room.on("reconnected", lambda: self.choose_all(room, hears))
         room.on("data_received", self.received)
+        room.register_byte_stream_handler("file", lambda reader, _: self.tasks.append(asyncio.create_task(self.read_stream(reader))))
         try:
             await room.connect(url, token, rtc.RoomOptions(auto_subscribe=hears is None))
             if hears is not None:
@@ -237,6 +240,18 @@ class Agent:
             numbers.append(int(packet.data))
             times.append(round(now_ms(), 1))
 
+    async def send_stream(self, count):
+        """Sends random bytes as a stream whose name is their SHA-256."""
+        content = os.urandom(count)
+        writer = await self.room.local_participant.stream_bytes(hashlib.sha256(content).hexdigest(), topic="file")
+        await writer.write(content)
+        await writer.aclose()
+
+    async def read_stream(self, reader):
+        self.event("stream_began")
+        content = b"".join([chunk async for chunk in reader])
+        self.event("stream_ended", bytes=len(content), whole=hashlib.sha256(content).hexdigest() == reader.info.name)
+
     def flush(self):
         for (media, identity), stamps in self.stamps.items():
             if stamps:
@@ -273,6 +288,8 @@ async def main():
         elif command["do"] == "simulate":
             name = "SIMULATE_" + command["scenario"].upper().replace("-", "_")
             await agent.room.simulate_scenario(rtc.SimulateScenarioKind.Value(name))
+        elif command["do"] == "stream":
+            await agent.send_stream(command["bytes"])
         elif command["do"] == "leave":
             await agent.leave()
         else:

@@ -7,7 +7,7 @@
 //! - A previous home that was paused may deliver an old message to a client that has just joined.
 //! - A recently cut link between nodes can cause a gap.
 //! - A message is lost if all nodes that hold it crash. That takes two nodes, or one if there was
-//!   no quorum when it was sent or the sender's session was stalled.
+//!   no quorum when it was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,18 +86,6 @@ impl ExactlyOnce {
                 if let Some(home) = self.homes.get(*sid) {
                     copies.add(*home);
                 }
-            }
-            Fact::AcknowledgedAlone {
-                node,
-                sid,
-                sequence,
-            } => {
-                let copies = self
-                    .messages
-                    .entry(((*sid).clone(), *sequence))
-                    .or_default();
-                copies.enough = true;
-                copies.add(*node);
             }
             Fact::NodeReceivedData { node, from, data } if data.sequence != 0 => {
                 let message = (ParticipantSid(data.from.clone()), data.sequence);

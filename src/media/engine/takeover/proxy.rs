@@ -143,8 +143,7 @@ fn path_key(path: Path) -> Option<(SocketAddr, u8)> {
 
 impl Engine {
     /// Closes a peer connection and starts forwarding the client's packets to the new home `to`.
-    /// Returns the connection snapshot for [`crate::command::Command::RestorePeer`]. Set
-    /// `was_cut_off` if this node's lease has expired.
+    /// Returns the connection snapshot for [`crate::command::Command::RestorePeer`].
     ///
     /// # Errors
     /// The reason why the packets cannot be forwarded. The connection is left open.
@@ -153,27 +152,15 @@ impl Engine {
         now: Instant,
         id: PeerId,
         to: NodeId,
-        was_cut_off: bool,
     ) -> Result<ConnectionSnapshot, &'static str> {
         if !self.router.has_link(to) {
             return Err("the node cannot be reached");
         }
         let peer = self.peers.get_mut(&id);
         let peer = peer.ok_or("there is no such connection")?;
-        if peer.transport.may_lose_data(now, was_cut_off) {
-            // The next step would acknowledge data messages that are not replicated and could be
-            // lost. Leave them unacknowledged, so that the client retransmits them to its next
-            // home.
-            return Err("other nodes may lack the client's last messages");
-        }
-        // This node stays up and delivers the received data messages, so it can acknowledge them
-        // all now.
-        peer.transport.all_data_replicated(now);
-        self.advance(now, id);
-        let peer = self.peers.get(&id).ok_or("connection closed")?;
         let transport = peer
             .transport
-            .export()
+            .export_final()
             .ok_or("connection not established")?;
         let transport = transport.with_bandwidth(self.router.bandwidth(now, id));
         let path = peer.path_snapshot(now, id, &self.router);

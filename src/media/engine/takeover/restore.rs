@@ -145,6 +145,7 @@ impl Engine {
         peer.described.repeat();
 
         peer.negotiation.set_quirks(params.quirks);
+        peer.transport.restore_log(now, &restore.logs);
         peer.transport
             .restore_channels(&restore.channels, restore.sequence);
         peer.transport.resume_channels(now);

@@ -3,7 +3,6 @@
 
 use super::takeover::{self, Call, Protocol};
 use super::*;
-use crate::reachability::Reachability;
 
 fn links(world: &mut World) {
     for engine in 0..3 {
@@ -24,12 +23,8 @@ impl Call {
     fn start_proxy(&mut self, from: usize, to: usize) {
         let now = self.world.now;
         for client in [self.alice, self.bob] {
-            let proxied = self.world.engines[from].start_proxy(
-                now,
-                peer(client),
-                NodeId(to as u64 + 1),
-                false,
-            );
+            let proxied =
+                self.world.engines[from].start_proxy(now, peer(client), NodeId(to as u64 + 1));
             let role = if client == self.alice {
                 self.protocol.publisher()
             } else {
@@ -108,50 +103,21 @@ fn dual_peer_connection_call_continues_when_the_old_home_proxies_packets_to_the_
     assert_call_survives_proxied_takeover(Protocol::V0);
 }
 
-/// A node partitioned from the cluster withholds SCTP acknowledgements, so that the client
-/// retransmits its data messages to the new home.
 #[test]
-fn partitioned_home_refuses_to_proxy_a_client_whose_data_messages_are_not_yet_replicated() {
-    let reach = Reachability::new(crate::test_epoch());
-    let world = World::with(3, |config| {
-        config.data.hold_max = Duration::from_millis(100);
-        config.data.reachability = Some(reach.clone());
-    });
+fn proxy_offer_carries_the_messages_that_are_not_yet_replicated() {
+    let world = World::with(3, |config| config.data.delays_sacks = true);
     let mut call = Call::within(Protocol::V1, world);
     links(&mut call.world);
     let at = call.world.now;
-    let alice = call.alice;
-    call.world.clients[alice].data(at, |sctp| sctp.send(at, takeover::RELIABLE, b"last"));
-    let proxied = |call: &mut Call, client, was_cut_off| {
-        let now = call.world.now;
-        call.world.engines[0].start_proxy(now, peer(client), NodeId(2), was_cut_off)
-    };
-    call.world.run(Duration::from_millis(50));
-    assert!(proxied(&mut call, alice, true).is_err());
-    // Run past the 200 ms SCTP acknowledgement delay. The partitioned node must still withhold the
-    // acknowledgement.
-    call.world.run(Duration::from_millis(600));
-    assert!(proxied(&mut call, alice, false).is_err());
-    let bob = call.bob;
-    assert!(proxied(&mut call, bob, true).is_ok(), "Bob sent no data");
-
-    let last = |(_, event): &(usize, Event)| match event {
-        Event::Data { number, .. } => Some(*number),
-        _ => None,
-    };
-    let number = call
-        .world
-        .events
-        .iter()
-        .find_map(last)
-        .expect("a data event");
-    let peer = peer(alice);
-    call.world
-        .command(0, Command::DataReplicated { peer, number });
-    assert!(
-        proxied(&mut call, alice, true).is_ok(),
-        "the data is replicated"
-    );
+    call.world.clients[call.alice].data(at, |sctp| sctp.send(at, takeover::RELIABLE, b"last"));
+    call.world.run(Duration::from_millis(250));
+    let is_message =
+        |event: &Event| matches!(event, Event::Data { payload, .. } if payload == "last");
+    assert_eq!(call.world.count_events(is_message), 1);
+    call.start_proxy(0, 1);
+    call.move_all(1, true);
+    call.world.run(Duration::from_secs(5));
+    assert_eq!(call.world.count_events(is_message), 2);
 }
 
 #[test]
@@ -159,9 +125,8 @@ fn previous_home_stops_proxying_client_packets_to_a_dead_new_home_after_a_timeou
     let mut call = Call::new(Protocol::V1);
     let now = call.world.now;
     let alice = peer(call.alice);
-    let start_proxy = |call: &mut Call, engine: usize, to| {
-        call.world.engines[engine].start_proxy(now, alice, to, false)
-    };
+    let start_proxy =
+        |call: &mut Call, engine: usize, to| call.world.engines[engine].start_proxy(now, alice, to);
     assert!(start_proxy(&mut call, 0, NodeId(2)).is_err(), "no link");
     links(&mut call.world);
     assert!(
@@ -173,7 +138,7 @@ fn previous_home_stops_proxying_client_packets_to_a_dead_new_home_after_a_timeou
     call.play(0..20);
     call.start_proxy(0, 1);
     let now = call.world.now;
-    let again = call.world.engines[1].start_proxy(now, alice, NodeId(3), false);
+    let again = call.world.engines[1].start_proxy(now, alice, NodeId(3));
     assert!(again.is_err(), "proxies must not be chained");
     // Kill the new home. Check that the previous home sends no media of its own, and eventually
     // stops forwarding the clients' packets.

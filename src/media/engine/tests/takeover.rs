@@ -207,6 +207,7 @@ impl Call {
                 self.channels(client)
             },
             sequence: 0,
+            logs: Vec::new(),
         }
     }
 
@@ -744,6 +745,7 @@ fn takeover_rejects_invalid_sdp_and_another_sessions_keys() {
         descriptions: None,
         channels: Vec::new(),
         sequence: 0,
+        logs: Vec::new(),
     };
     call.world.take_over(call.bob, 1, PeerRole::Single, restore);
     let sdp = call.world.clients[call.bob].description(captures::PY_V1_JOIN);
@@ -808,7 +810,7 @@ proptest! {
             transport: decode(&snapshot).ok(),
             descriptions: Some((offer.into(), answer.into())),
             channels: channels.into_iter().zip(streams).collect(),
-            sequence: 0,
+            sequence: 0, logs: Vec::new(),
         };
         let mut world = World::new(1);
         for (index, role) in [PeerRole::Subscriber, PeerRole::Single, PeerRole::Publisher]

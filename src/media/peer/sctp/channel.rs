@@ -226,8 +226,7 @@ mod tests {
         lossy_bytes_max: 1000,
         lossy_target_latency: crate::lossy::TARGET_LATENCY,
         data_track_target_latency: crate::lossy::TARGET_LATENCY,
-        hold_max: std::time::Duration::ZERO,
-        reachability: None,
+        delays_sacks: false,
     };
 
     #[test]

@@ -36,6 +36,8 @@ pub(super) struct FlowControl {
     /// Messages that the client may send per [`RATE_LIMIT_PERIOD`].
     messages_max: u32,
     period: Option<Period>,
+    /// Set while too many of the client's bytes wait for replication.
+    blocked: Option<Share>,
     waiting: Option<DelayedSack>,
     delayed: u64,
 }
@@ -67,6 +69,7 @@ impl FlowControl {
                 limit => limit.div_ceil(periods),
             },
             period: None,
+            blocked: None,
             waiting: None,
             delayed: 0,
         }
@@ -86,6 +89,13 @@ impl FlowControl {
             period.stop = Some(self.backlog.stop());
         }
         self.backlog.add(bytes)
+    }
+
+    /// Keeps the client's window closed while `is_blocked` holds.
+    pub(super) fn set_blocked(&mut self, is_blocked: bool) {
+        if is_blocked != self.blocked.is_some() {
+            self.blocked = is_blocked.then(|| self.backlog.stop());
+        }
     }
 
     /// Clears the current rate-limit period if it has elapsed.

@@ -3,6 +3,7 @@
 
 mod backpressure;
 mod latency;
+mod log;
 mod restart;
 mod restore;
 
@@ -260,6 +261,7 @@ impl Net {
         while let Some(event) = self.server.poll_event() {
             match event {
                 SctpEvent::Open(channel) => self.opened.push(channel),
+                SctpEvent::Log(_) => unreachable!("SACKs are not delayed"),
                 SctpEvent::Data(channel, payload, _) => self.received.push((channel, payload)),
             }
         }
@@ -366,39 +368,6 @@ fn client_opened_channels_are_identified_by_label() {
         [0_u16, 2, 4].map(|id| (id, Bytes::from(vec![id as u8; 3])))
     );
     assert_eq!(net.server.deadline(), None, "idle");
-}
-
-#[test]
-fn sctp_sack_is_delayed_until_the_data_message_is_replicated_or_a_timeout_expires() {
-    let mut net = Net::new(ChannelPlan::Client, 0.0);
-    let limits = DataLimits {
-        hold_max: Duration::from_millis(100),
-        ..DataLimits::default()
-    };
-    net.server = Sctp::new(ChannelPlan::Client, limits);
-    net.run(|net| net.client.connected);
-    net.client.open(net.now, 2, Channel::Reliable);
-    net.settle();
-    let acknowledged = |net: &Net| net.server.state().map(|state| state.acknowledged);
-    let before = acknowledged(&net);
-
-    net.client.send(net.now, 2, b"one");
-    net.run(|net| net.server.hold.deadline().is_some());
-    assert_eq!(net.received.len(), 1);
-    assert_eq!(acknowledged(&net), before, "the SACK is still held");
-    net.server.mark_replicated(net.now, 1);
-    net.flush();
-    let first = acknowledged(&net);
-    assert_eq!(first, before.map(|tsn| tsn.wrapping_add(1)));
-
-    // The second message is never marked as replicated, so its SACK waits for the timeout.
-    net.client.send(net.now, 2, b"two");
-    net.run(|net| net.server.hold.deadline().is_some());
-    let by = net.server.hold.deadline();
-    net.run(|net| acknowledged(net) != first);
-    assert_eq!(Some(net.now), by);
-    net.settle();
-    assert_eq!(net.received.len(), 2, "nothing is sent twice");
 }
 
 #[test]

@@ -79,7 +79,9 @@ pub(super) struct Data {
 impl Data {
     /// Field offsets in a DATA chunk.
     pub(super) const TSN_AT: usize = 4;
+    pub(super) const STREAM_AT: usize = 8;
     pub(super) const SSN_AT: usize = 10;
+    pub(super) const PPID_AT: usize = 12;
     pub(super) const PAYLOAD_AT: usize = 16;
 
     /// Parses `bytes` as a DATA chunk.
@@ -94,7 +96,7 @@ impl Data {
         }
         Some(Self {
             tsn: chunk.u32(Self::TSN_AT)?,
-            stream: chunk.u16(8)?,
+            stream: chunk.u16(Self::STREAM_AT)?,
             ssn: chunk.u16(Self::SSN_AT)?,
             flags: chunk.flags,
         })

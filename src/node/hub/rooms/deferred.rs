@@ -80,11 +80,6 @@ impl DeferredQueue {
     }
 }
 
-/// Returns whether a message is only for the cache of its sender's standby.
-pub(super) fn is_standby_copy(data: &proto::Data) -> bool {
-    data.only == data.from && !data.from.is_empty()
-}
-
 /// The revisions that the messages of each room depend on. The leader sends those at once to the messages'
 /// receivers. Waiting for any later one would stop messages while the region has no leader.
 #[derive(Default)]
@@ -151,7 +146,7 @@ impl Dependencies {
             Body::Data(data) => {
                 data.awaited_revision = Some(
                     data.revision
-                        .min(awaited(&data.room, is_standby_copy(data))),
+                        .min(awaited(&data.room, data.is_standby_copy())),
                 )
             }
             Body::ReplayRequest(request) => {

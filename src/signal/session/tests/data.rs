@@ -316,28 +316,6 @@ fn data_received_during_a_join_is_delivered_once_the_join_completes() {
     assert_eq!(payloads(&mut world, dave), ["before"]);
 }
 
-/// The client does not retransmit a data message that SCTP has acknowledged. The previous home must
-/// therefore forward it even after a takeover.
-#[test]
-fn sctp_acked_message_is_delivered_if_its_sender_changed_nodes_but_not_if_it_was_kicked() {
-    let (mut world, [alice, bob, carol]) = three();
-    world.adopt("alice", parameters(true));
-    world.command(remove("carol"));
-    world.clients[bob].take_media();
-    for (client_id, said) in [(alice, "moved"), (carol, "removed")] {
-        let payload = packet(1, &[], said);
-        world.clients[client_id]
-            .session
-            .forward_acknowledged_data(&payload);
-        // Forward the same message again, to check that the duplicate is dropped.
-        world.clients[client_id]
-            .session
-            .forward_acknowledged_data(&payload);
-    }
-    world.run();
-    assert_eq!(payloads(&mut world, bob), ["moved"]);
-}
-
 #[test]
 fn only_an_agents_text_and_encrypted_packets_are_sent_on_behalf_of_another_participant() {
     use proto::data_packet::Value;

@@ -1,25 +1,35 @@
 //! Translates the client's TSNs and SSNs on a restored association into those that rtc-sctp
 //! expects.
 //!
-//! DATA chunks are buffered without acknowledgement until the client's lowest outstanding TSN is
-//! known. They are then passed to rtc-sctp, starting with the first chunk that begins a message.
+//! DATA chunks are buffered until no earlier reliable chunk can be outstanding. The receive log
+//! makes that certain. After the loss of a region there is none, and the client's retransmissions decide.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::refill::{Refill, message_sequence};
-use super::search::{ChunkBuffer, TsnSearch};
-use crate::peer::sctp::CUSTOM_MAX;
+use super::log::ReceiveLog;
+use super::tracker::AssociationState;
 use crate::peer::sctp::wire::{self, Chunk, Data, Packet, is_before};
+use crate::peer::sctp::{CUSTOM_MAX, message};
 
 /// The client's initial TSN as seen by rtc-sctp.
 pub(super) const INITIAL_TSN: u32 = 1 << 30;
 /// Maximum number of tracked client streams. A client normally has three.
 const STREAMS_MAX: usize = 2 * CUSTOM_MAX;
-/// How long to watch the client's retransmissions for its lowest outstanding TSN. Clients
-/// retransmit within 3 s, or 4 s if the previous home was isolated.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
+/// Maximum number of buffered chunks, in addition to those of the receive log.
+const BUFFERED_MAX: usize = 256;
+/// Maximum distance of a plausible TSN from the last one that is known to be acknowledged.
+const AHEAD_MAX: u32 = 1 << 24;
+/// Maximum number of gap ack blocks in a SACK that this module builds.
+const GAPS_MAX: usize = 64;
+/// A chunk that arrives again within this time was duplicated on its path, or is a tail loss probe.
+const RETRANSMISSION_MIN: Duration = Duration::from_millis(100);
+/// Replaces the two timeouts below if there is a receive log. Only a home without a live peer leaves a gap then.
+const LOGGED_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long chunks may stay buffered. Clients retransmit within 4 s.
+const BUFFER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a missing TSN to arrive. LiveKit's SDKs retransmit within 3 s. A chunk still missing
 /// after this timeout was acknowledged by the previous home and will never be resent.
 const GAP_TIMEOUT: Duration = Duration::from_secs(4);
@@ -30,11 +40,11 @@ const TAKEOVER_GAP_PERIOD: Duration = Duration::from_secs(10);
 /// the client's data.
 const WINDOW: u32 = 128 * 1024;
 
-/// State of the search for the base TSN after a takeover. The base TSN identifies the first client
-/// chunk that rtc-sctp receives.
+/// The first TSN of the client that rtc-sctp receives.
+#[derive(Clone, Copy)]
 enum BaseTsn {
     /// The client's lowest outstanding TSN is still unknown.
-    Searching(TsnSearch),
+    Unknown,
     /// The next expected TSN is known, but may be in the middle of a message.
     Unaligned(u32),
     /// The client's next TSN is known and starts a message. rtc-sctp sees that TSN as
@@ -45,9 +55,21 @@ enum BaseTsn {
 /// Maps the client's TSNs and SSNs to rtc-sctp's numbering after a takeover.
 pub(super) struct Inbound {
     base: BaseTsn,
+    /// The previous home has acknowledged at least this TSN, and no message needs its chunk.
+    floor: u32,
+    /// Whether the receive log has every reliable chunk after `floor` that was acknowledged.
+    is_logged: bool,
     /// The reliable stream's id, and the last `DataPacket.sequence` already forwarded.
     reliable: Option<(u16, u32)>,
-    buffered: ChunkBuffer,
+    /// The SSN of that stream's next message, if all other streams are lossy.
+    next_ssn: Option<u16>,
+    /// Chunks by their distance from `floor`.
+    buffered: BTreeMap<u32, Bytes>,
+    buffered_max: usize,
+    /// When the lowest buffered chunk last arrived, and how often it was retransmitted.
+    lowest: Option<(Instant, u8)>,
+    /// Whether a stream's SSN offset was learned since the last flush.
+    has_new_stream: bool,
     /// Pairs of an ordered stream's id and its SSN offset. The offset is the client's SSN that
     /// rtc-sctp sees as 0.
     streams: Vec<(u16, u16)>,
@@ -57,9 +79,6 @@ pub(super) struct Inbound {
     /// When the current period of buffering DATA chunks began.
     buffered_since: Option<Instant>,
     aligned_at: Option<Instant>,
-    /// Uses the messages that the client resends to rebuild the chunks that were lost in the
-    /// takeover. Dropped after [`TAKEOVER_GAP_PERIOD`].
-    refill: Option<Refill>,
     /// The cumulative TSN before the current gap, and the time when the gap appeared.
     gap: Option<(u32, Instant)>,
     /// Cumulative TSN of a pending SACK. That SACK covers the chunks that rtc-sctp never sees.
@@ -70,19 +89,34 @@ pub(super) struct Inbound {
 }
 
 impl Inbound {
-    /// Starts the search for the client's lowest outstanding TSN. `floor` is the highest TSN known
-    /// to be acknowledged. `reliable` has the reliable stream's id and the last
+    /// Continues after the position in `log`, or else in `state`. `reliable` has the reliable stream's id and the last
     /// `DataPacket.sequence` already forwarded.
-    pub(super) fn new(floor: u32, reliable: Option<(u16, u32)>) -> Self {
+    pub(super) fn new(
+        state: &AssociationState,
+        reliable: Option<(u16, u32)>,
+        log: Option<&ReceiveLog>,
+    ) -> Self {
+        let next_ssn = log.and_then(|log| log.next_ssn);
+        let current = log.filter(|log| !is_before(log.cumulative, state.acknowledged));
+        let floor = current.map_or(state.acknowledged, ReceiveLog::boundary);
         Self {
-            base: BaseTsn::Searching(TsnSearch::new(floor)),
+            base: BaseTsn::Unknown,
+            floor,
+            is_logged: next_ssn.is_some(),
             reliable,
-            buffered: ChunkBuffer::default(),
+            next_ssn: if state.custom.is_none() {
+                next_ssn
+            } else {
+                None
+            },
+            buffered: BTreeMap::new(),
+            buffered_max: BUFFERED_MAX + log.map_or(0, |log| log.after(floor).count()),
+            lowest: None,
+            has_new_stream: false,
             streams: Vec::new(),
             next: 0,
             buffered_since: None,
             aligned_at: None,
-            refill: reliable.map(|(stream, forwarded)| Refill::new(stream, forwarded)),
             gap: None,
             acknowledge: None,
             truncated: 0,
@@ -95,11 +129,27 @@ impl Inbound {
     }
 
     /// Returns the value of the pending SACK chunk, if any.
-    pub(super) fn take_acknowledgement(&mut self) -> Option<[u8; 12]> {
+    pub(super) fn take_acknowledgement(&mut self) -> Option<Vec<u8>> {
         let cumulative = self.acknowledge.take()?;
-        let mut value = [0; 12];
+        let mut gaps: Vec<[u16; 2]> = Vec::new();
+        let skipped = self.distance(cumulative);
+        let offsets = self
+            .buffered
+            .keys()
+            .take(BUFFERED_MAX)
+            .filter_map(|at| u16::try_from(at.checked_sub(skipped)?).ok());
+        for offset in offsets.filter(|offset| self.is_logged && *offset > 1) {
+            match gaps.last_mut() {
+                Some([_, end]) if *end + 1 == offset => *end = offset,
+                _ => gaps.push([offset; 2]),
+            }
+        }
+        gaps.truncate(GAPS_MAX);
+        let mut value = vec![0; 12];
         wire::set_u32(&mut value, 0, cumulative);
         wire::set_u32(&mut value, 4, WINDOW);
+        wire::set_u16(&mut value, 8, gaps.len() as u16);
+        value.extend(gaps.into_iter().flatten().flat_map(u16::to_be_bytes));
         Some(value)
     }
 
@@ -115,80 +165,87 @@ impl Inbound {
             }
             return;
         }
-        let is_new = match &self.base {
-            BaseTsn::Searching(search) if !search.is_plausible(data.tsn) => return,
-            BaseTsn::Unaligned(next) if is_before(data.tsn, *next) => {
-                // Repeat the SACK, because the client retransmitted a chunk that was already
-                // acknowledged and discarded.
-                self.acknowledge = Some(next.wrapping_sub(1));
-                return;
+        let base = self.base;
+        match base {
+            // The client has missed a SACK.
+            BaseTsn::Unknown if !self.is_plausible(data.tsn) => self.acknowledge = Some(self.floor),
+            BaseTsn::Unaligned(next) if is_before(data.tsn, next) => {
+                self.acknowledge = Some(next.wrapping_sub(1))
             }
-            _ => self.buffer(now, data.tsn, chunk),
-        };
-        let follows_forwarded = self.follows_forwarded(&data, chunk);
-        if let BaseTsn::Searching(search) = &mut self.base {
-            if follows_forwarded {
-                self.buffered.drop_below(data.tsn);
+            BaseTsn::Unknown if self.is_first_outstanding(now, &data, chunk) => {
+                self.drop_below(data.tsn);
+                self.buffered
+                    .insert(self.distance(data.tsn), Bytes::copy_from_slice(chunk.bytes));
                 self.base = BaseTsn::Unaligned(data.tsn);
-            } else if (is_new
-                || !search.is_probe(now, data.tsn, message_sequence(&data, chunk).is_some()))
-                && let Some(lowest) = search.note(now, data.tsn, is_new, &self.buffered)
-            {
-                self.base = BaseTsn::Unaligned(lowest);
+                self.acknowledge = None;
             }
+            BaseTsn::Unknown => {
+                self.buffer(now, data.tsn, chunk);
+                // Gap ack blocks make the client retransmit before its timeout.
+                self.acknowledge = self.is_logged.then_some(self.floor);
+            }
+            BaseTsn::Unaligned(_) | BaseTsn::Aligned(_) => self.buffer(now, data.tsn, chunk),
         }
         self.align(now);
     }
 
-    /// Renumbers a client's DATA chunk for rtc-sctp and writes it to `out`. May also write rebuilt
-    /// chunks that fill a TSN gap. Returns false if the chunk cannot be renumbered yet.
-    fn deliver(&mut self, data: &Data, chunk: &Chunk<'_>, out: &mut Packet) -> bool {
-        let next = self.next;
-        let Some(numbers) = self.translate(data) else {
-            return false;
+    /// Returns whether the client has no reliable chunk left to send before this one.
+    fn is_first_outstanding(&mut self, now: Instant, data: &Data, chunk: &Chunk<'_>) -> bool {
+        let distance = self.distance(data.tsn);
+        let is_next_message = if self.is_logged {
+            data.begins()
+                && data.is_ordered()
+                && self.reliable.map(|(stream, _)| stream).zip(self.next_ssn)
+                    == Some((data.stream, data.ssn))
+        } else {
+            self.follows_forwarded(data, chunk)
         };
-        numbers.write(out, chunk.bytes);
-        let BaseTsn::Aligned(first) = self.base else {
+        if distance == 1 || is_next_message {
             return true;
-        };
-        let is_old = is_before(data.tsn, next);
-        if let Some(mut refill) = self.refill.take_if(|_| !is_old)
-            && refill.note(data.tsn.wrapping_sub(first), data, chunk)
-        {
-            self.refill_gaps(&mut refill, next.wrapping_sub(first), first, out);
-            self.refill = Some(refill);
         }
-        true
+        // A sender retransmits its lowest outstanding TSN first (RFC 9260 §6.3.3).
+        let count = match self.buffered.keys().next().zip(self.lowest) {
+            Some((lowest, (at, _)))
+                if *lowest < distance || *lowest == distance && now < at + RETRANSMISSION_MIN =>
+            {
+                return false;
+            }
+            Some((lowest, (_, count))) if *lowest == distance => count + 1,
+            Some((_, (at, _))) => u8::from(now >= at + RETRANSMISSION_MIN),
+            None => 0,
+        };
+        self.lowest = Some((now, count));
+        // Pion also repeats its highest TSN once, as a tail loss probe (RFC 8985 §7).
+        let is_highest = self.buffered.keys().next_back() == Some(&distance);
+        // A log is wrong only if its home had no live peer, so that needs more evidence.
+        count
+            > if self.is_logged {
+                3
+            } else {
+                u8::from(is_highest)
+            }
     }
 
-    /// Fills TSN gaps with chunks built from replayed messages. `next` is the next expected TSN, as
-    /// an offset from the base TSN `first`.
-    fn refill_gaps(&mut self, refill: &mut Refill, next: u32, first: u32, out: &mut Packet) {
-        let mut next = refill.advance(next);
-        loop {
-            self.next = first.wrapping_add(next);
-            let chunks = refill.fill(next, first);
-            if chunks.is_empty() {
-                return;
-            }
-            tracing::debug!(
-                count = chunks.len(),
-                "filled a TSN gap from replayed messages"
-            );
-            for bytes in chunks {
-                if let Some((chunk, data)) = Data::parse(&bytes)
-                    && let Some(numbers) = self.translate(&data)
-                {
-                    numbers.write(out, &bytes);
-                    refill.note(data.tsn.wrapping_sub(first), &data, &chunk);
-                }
-            }
-            let filled = refill.advance(next);
-            if filled == next {
-                return;
-            }
-            next = filled;
+    const fn distance(&self, tsn: u32) -> u32 {
+        tsn.wrapping_sub(self.floor)
+    }
+
+    fn is_plausible(&self, tsn: u32) -> bool {
+        (1..=AHEAD_MAX).contains(&self.distance(tsn))
+    }
+
+    fn drop_below(&mut self, tsn: u32) {
+        self.buffered = self.buffered.split_off(&self.distance(tsn));
+        if self.buffered.is_empty() {
+            self.buffered_since = None;
         }
+    }
+
+    /// Renumbers a client's DATA chunk for rtc-sctp and writes it to `out`. Returns false if that is not possible yet.
+    fn deliver(&mut self, data: &Data, chunk: &Chunk<'_>, out: &mut Packet) -> bool {
+        self.translate(data)
+            .map(|numbers| numbers.write(out, chunk.bytes))
+            .is_some()
     }
 
     /// Handles a FORWARD TSN chunk, with which the client abandons earlier data.
@@ -198,11 +255,15 @@ impl Inbound {
         };
         let next = cumulative.wrapping_add(1);
         match &self.base {
-            BaseTsn::Searching(search) if !search.is_plausible(cumulative) => return,
-            BaseTsn::Unaligned(found) if !is_before(*found, next) => return,
-            BaseTsn::Searching(_) | BaseTsn::Unaligned(_) => {
+            BaseTsn::Unknown if !self.is_plausible(cumulative) => {
+                return self.acknowledge = Some(self.floor);
+            }
+            BaseTsn::Unaligned(found) if !is_before(*found, next) => {
+                return self.acknowledge = Some(found.wrapping_sub(1));
+            }
+            BaseTsn::Unknown | BaseTsn::Unaligned(_) => {
                 self.base = BaseTsn::Unaligned(next);
-                self.buffered.drop_below(next);
+                self.drop_below(next);
                 self.acknowledge = Some(cumulative);
                 self.translate_skipped_streams(chunk);
                 self.align(now);
@@ -244,8 +305,6 @@ impl Inbound {
 
     /// Handles the client's reset of the streams `ids`, or of all streams if `ids` is empty.
     pub(super) fn reset(&mut self, ids: &[u16]) {
-        let is_reset = |refill: &mut Refill| ids.is_empty() || ids.contains(&refill.stream());
-        self.refill.take_if(is_reset);
         for (stream, offset) in &mut self.streams {
             if ids.is_empty() || ids.contains(stream) {
                 *offset = 0;
@@ -262,7 +321,7 @@ impl Inbound {
     pub(super) const fn offset(&self) -> Option<u32> {
         match self.base {
             BaseTsn::Aligned(first) => Some(INITIAL_TSN.wrapping_sub(first)),
-            BaseTsn::Searching(_) | BaseTsn::Unaligned(_) => None,
+            BaseTsn::Unknown | BaseTsn::Unaligned(_) => None,
         }
     }
 
@@ -271,14 +330,6 @@ impl Inbound {
         let next = cumulative.wrapping_add(1);
         if is_before(self.next, next) {
             self.next = next;
-        }
-        // By now, the client has retransmitted the chunks lost in the takeover. Replayed messages
-        // are no longer needed to fill TSN gaps.
-        if self
-            .aligned_at
-            .is_some_and(|at| now >= at + TAKEOVER_GAP_PERIOD)
-        {
-            self.refill = None;
         }
         if !has_gaps {
             self.gap = None;
@@ -290,16 +341,24 @@ impl Inbound {
     /// Renumbers buffered chunks for rtc-sctp and appends them to `inbox`. Chunks that cannot be
     /// renumbered yet stay buffered.
     pub(super) fn flush_buffered(&mut self, tag: u32, inbox: &mut impl Extend<Bytes>) {
-        if self.buffered.is_empty() || !matches!(self.base, BaseTsn::Aligned(_)) {
+        // Nothing else makes a buffered chunk translatable.
+        let has_next = self
+            .buffered
+            .keys()
+            .next()
+            .is_some_and(|lowest| *lowest <= self.distance(self.next));
+        if !matches!(self.base, BaseTsn::Aligned(_))
+            || !(std::mem::take(&mut self.has_new_stream) || has_next)
+        {
             return;
         }
-        for (tsn, bytes) in self.buffered.take() {
+        for (distance, bytes) in std::mem::take(&mut self.buffered) {
             let mut packet = Packet::new(tag);
             let parsed = Data::parse(&bytes);
             if parsed.is_some_and(|(chunk, data)| self.deliver(&data, &chunk, &mut packet)) {
                 inbox.extend(packet.finish());
             } else {
-                self.buffered.insert(tsn, bytes);
+                self.buffered.insert(distance, bytes);
             }
         }
         if self.buffered.is_empty() {
@@ -308,36 +367,28 @@ impl Inbound {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let search = match &self.base {
-            BaseTsn::Searching(search) => search.deadline(),
-            BaseTsn::Unaligned(_) | BaseTsn::Aligned(_) => None,
+        let timeout = |unlogged| {
+            if self.is_logged {
+                LOGGED_TIMEOUT
+            } else {
+                unlogged
+            }
         };
-        let buffered = self.buffered_since.map(|since| since + SEARCH_TIMEOUT);
-        let gap = self.takeover_gap_since().map(|since| since + GAP_TIMEOUT);
-        [search, buffered, gap].into_iter().flatten().min()
+        let buffered = self
+            .buffered_since
+            .map(|since| since + timeout(BUFFER_TIMEOUT));
+        let gap = self
+            .takeover_gap_since()
+            .map(|since| since + timeout(GAP_TIMEOUT));
+        buffered.into_iter().chain(gap).min()
     }
 
-    /// Handles the timeouts of the TSN search and of an unfilled TSN gap.
+    /// Checks that no TSN gap has lasted too long.
     ///
     /// # Errors
     /// Returns the reason why the association must be restarted.
-    pub(super) fn handle_timeout(&mut self, now: Instant) -> Result<(), &'static str> {
-        if let BaseTsn::Searching(search) = &mut self.base
-            && let Some(lowest) = search.handle_timeout(now, &self.buffered)
-        {
-            self.base = BaseTsn::Unaligned(lowest);
-            self.align(now);
-        }
-        if self
-            .buffered_since
-            .is_some_and(|since| now >= since + SEARCH_TIMEOUT)
-        {
-            return Err("timed out searching for the client's TSN");
-        }
-        if self
-            .takeover_gap_since()
-            .is_some_and(|since| now >= since + GAP_TIMEOUT)
-        {
+    pub(super) fn check_timeouts(&self, now: Instant) -> Result<(), &'static str> {
+        if self.deadline().is_some_and(|at| at <= now) {
             return Err("the client did not retransmit a missing chunk");
         }
         Ok(())
@@ -358,7 +409,10 @@ impl Inbound {
         };
         let found = next;
         let is_aligned = loop {
-            let parsed = self.buffered.get(next).and_then(|bytes| Data::parse(bytes));
+            let parsed = self
+                .buffered
+                .get(&self.distance(next))
+                .and_then(|bytes| Data::parse(bytes));
             let Some((_, data)) = parsed else {
                 break false;
             };
@@ -377,7 +431,7 @@ impl Inbound {
         };
         if next != found {
             self.acknowledge = Some(next.wrapping_sub(1));
-            self.buffered.drop_below(next);
+            self.drop_below(next);
             self.buffered_since = (!self.buffered.is_empty()).then_some(now);
         }
         self.base = if is_aligned {
@@ -403,14 +457,14 @@ impl Inbound {
             return false;
         };
         let number_on = |data: &Data, chunk: &Chunk<'_>| {
-            let number = message_sequence(data, chunk);
-            if data.stream == stream { number } else { None }
+            let is_whole = data.stream == stream && data.begins() && data.ends();
+            is_whole.then(|| message::sequence(chunk.bytes.get(Data::PAYLOAD_AT..)?))?
         };
         let Some(number) = number_on(data, chunk) else {
             return false;
         };
-        let before = self.buffered.before(data.tsn);
-        let mut before = before.filter_map(|bytes| wire::parse(bytes));
+        let before = self.buffered.range(..self.distance(data.tsn));
+        let mut before = before.filter_map(|(_, bytes)| wire::parse(bytes));
         number <= forwarded.saturating_add(1)
             && before.all(|chunk| {
                 let data = Data::of(&chunk);
@@ -419,10 +473,19 @@ impl Inbound {
             })
     }
 
-    fn buffer(&mut self, now: Instant, tsn: u32, chunk: &Chunk<'_>) -> bool {
-        self.buffered_since.get_or_insert(now);
-        self.buffered
-            .insert(tsn, Bytes::copy_from_slice(chunk.bytes))
+    /// Buffers a chunk if there is room. No chunk is evicted, because a SACK may have named it.
+    fn buffer(&mut self, now: Instant, tsn: u32, chunk: &Chunk<'_>) {
+        let distance = self.distance(tsn);
+        let is_lowest = self
+            .buffered
+            .keys()
+            .next()
+            .is_none_or(|lowest| distance < *lowest);
+        if self.buffered.len() < self.buffered_max + usize::from(is_lowest) * BUFFERED_MAX {
+            self.buffered_since.get_or_insert(now);
+            self.buffered
+                .insert(distance, Bytes::copy_from_slice(chunk.bytes));
+        }
     }
 
     /// Translates a chunk's TSN and SSN. Returns `None` while an offset is unknown. A stream's SSN
@@ -456,6 +519,7 @@ impl Inbound {
     fn add_stream(&mut self, stream: u16, first: u16) {
         if self.streams.len() < STREAMS_MAX {
             self.streams.push((stream, first));
+            self.has_new_stream = true;
         }
     }
 }
@@ -481,7 +545,11 @@ mod tests {
     #[test]
     fn tail_loss_probe_does_not_skip_the_messages_before_it() {
         let mut now = crate::test_epoch();
-        let mut inbound = Inbound::new(90, Some((1, 7)));
+        let state = AssociationState {
+            acknowledged: 90,
+            ..Default::default()
+        };
+        let mut inbound = Inbound::new(&state, Some((1, 7)), None);
         let mut receive = |tsn: u8, number: u8| {
             let bytes = [
                 0, 3, 0, 19, 0, 0, 0, tsn, 0, 1, 0, number, 0, 0, 0, 53, 0x80, 1, number,

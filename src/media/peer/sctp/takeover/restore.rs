@@ -15,6 +15,7 @@ use flotilla_model::media::Channel;
 use rtc_sctp::{AssociationHandle, ClientConfig};
 
 use super::inbound::{INITIAL_TSN, Inbound};
+use super::log::ReceiveLog;
 use super::outbound::Outbound;
 use super::restart::AssociationRestart;
 use super::tracker::AssociationState;
@@ -78,11 +79,14 @@ pub(crate) struct RestoredAssociation {
     our_tag: u32,
     client_tag: u32,
     pending: Option<PendingRestore>,
+    /// Offset added to the numbers of the client's RE-CONFIG requests. rtc-sctp expects the first to be its initial TSN.
+    client_requests: Option<u32>,
     outbound: Outbound,
     inbound: Inbound,
     /// The client's packets, rewritten for the local association and waiting to be passed to
     /// rtc-sctp.
     inbox: VecDeque<Bytes>,
+    inbox_max: usize,
     /// Packets to send to the client.
     outbox: VecDeque<Bytes>,
 }
@@ -95,6 +99,7 @@ impl RestoredAssociation {
     pub(crate) fn begin(
         now: Instant,
         previous: PreviousAssociation,
+        log: Option<&ReceiveLog>,
         channels: &[(Channel, u16)],
         endpoint: &mut Endpoint,
         config: TransportConfig,
@@ -129,10 +134,20 @@ impl RestoredAssociation {
                 until: now + RESTORE_TIMEOUT,
             }),
             outbound,
-            inbound: Inbound::new(state.acknowledged, reliable),
+            inbound: Inbound::new(&state, reliable, log),
             inbox: VecDeque::with_capacity(CHANNELS.len()),
+            inbox_max: INBOX_MAX,
+            client_requests: None,
             outbox: VecDeque::with_capacity(1),
         };
+        // The client will not send these chunks again, if the previous home has acknowledged them.
+        for (chunk, _) in log.into_iter().flat_map(|log| log.after(log.boundary())) {
+            let mut out = Packet::new(library_tag);
+            this.inbound.handle_data(now, &chunk, &mut out);
+            this.inbound.flush_buffered(library_tag, &mut this.inbox);
+            this.inbox.extend(out.finish());
+        }
+        this.inbox_max += this.inbox.len();
         this.outbound.skip(&mut state);
         this.push_skip();
         Some((this, state))
@@ -212,7 +227,18 @@ impl RestoredAssociation {
                     };
                     let requests = self.outbound.request_offset().wrapping_neg();
                     let inbound = &mut self.inbound;
-                    let ids = translate_reset(out.copy(chunk.bytes), 0, requests, offset);
+                    let request = wire::parameters(chunk.bytes, wire::CHUNK_HEADER_LEN)
+                        .find(|(kind, ..)| *kind == wire::RESET_OUTGOING);
+                    if let Some(number) = request.and_then(|(_, at, _)| chunk.u32(at + 4)) {
+                        self.client_requests
+                            .get_or_insert(INITIAL_TSN.wrapping_sub(number));
+                    }
+                    let ids = translate_reset(
+                        out.copy(chunk.bytes),
+                        self.client_requests.unwrap_or(0),
+                        requests,
+                        offset,
+                    );
                     ids.iter().for_each(|ids| inbound.reset(ids));
                 }
                 // The client repeats its COOKIE ECHO if the previous home's COOKIE ACK was lost.
@@ -232,7 +258,7 @@ impl RestoredAssociation {
         // Deliver previously buffered chunks before this packet.
         self.inbound
             .flush_buffered(self.library_tag, &mut self.inbox);
-        if self.inbox.len() < INBOX_MAX {
+        if self.inbox.len() < self.inbox_max {
             self.inbox.extend(out.finish());
         }
         self.acknowledge();
@@ -266,7 +292,12 @@ impl RestoredAssociation {
                     let requests = self.outbound.request_offset();
                     let tsn = self.outbound.offset();
                     let bytes = out.copy(chunk.bytes);
-                    let ids = translate_reset(bytes, requests, 0, tsn);
+                    let ids = translate_reset(
+                        bytes,
+                        requests,
+                        self.client_requests.unwrap_or(0).wrapping_neg(),
+                        tsn,
+                    );
                     ids.iter().for_each(|ids| self.outbound.reset(ids));
                 }
                 _ => {
@@ -291,11 +322,10 @@ impl RestoredAssociation {
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) -> Outcome {
         let Some(pending) = &mut self.pending else {
-            let outcome = self.inbound.handle_timeout(now);
-            self.inbound
-                .flush_buffered(self.library_tag, &mut self.inbox);
-            self.acknowledge();
-            return outcome.map_or_else(Outcome::Restart, |()| Outcome::Continue);
+            return self
+                .inbound
+                .check_timeouts(now)
+                .map_or_else(Outcome::Restart, |()| Outcome::Continue);
         };
         if now >= pending.until {
             return Outcome::Restart("the client did not acknowledge FORWARD TSN");
@@ -314,7 +344,7 @@ impl RestoredAssociation {
         self.outbox.extend(packet.finish());
     }
 
-    /// Queues a SACK for the chunks that rtc-sctp never sees.
+    /// Queues a SACK for the chunks that rtc-sctp has not seen.
     fn acknowledge(&mut self) {
         if let Some(sack) = self.inbound.take_acknowledgement() {
             let mut packet = Packet::new(self.client_tag);
@@ -334,9 +364,10 @@ impl Sctp {
     ) -> bool {
         let endpoint = &mut self.endpoint;
         let limits = &self.limits;
+        let log = self.hold.log();
         let begun = contain("sctp", || {
             let config = transport_config(limits);
-            RestoredAssociation::begin(now, previous, channels, endpoint, config)
+            RestoredAssociation::begin(now, previous, log, channels, endpoint, config)
         });
         let Ok(Some((restored, state))) = begun else {
             return false;
@@ -344,7 +375,7 @@ impl Sctp {
         self.restart = None;
         self.tracker.resume(state);
         self.restored = Some(restored);
-        self.send_outbox();
+        self.send_outbox(now);
         true
     }
 
@@ -359,6 +390,7 @@ impl Sctp {
         if !has_valid_checksum(&packet) {
             return Err(Discard::Malformed);
         }
+        self.hold.note_received(&packet, self.streams());
         let Some(restored) = &mut self.restored else {
             return Ok(());
         };
@@ -401,7 +433,7 @@ impl Sctp {
     }
 
     fn apply_outcome(&mut self, now: Instant, outcome: Outcome) {
-        self.send_outbox();
+        self.send_outbox(now);
         match outcome {
             Outcome::Continue => {}
             Outcome::Accepted => self.accept(),
@@ -445,14 +477,13 @@ impl Sctp {
         self.restart_association(now);
     }
 
-    fn send_outbox(&mut self) {
+    fn send_outbox(&mut self, now: Instant) {
         while let Some(packet) = self
             .restored
             .as_mut()
             .and_then(RestoredAssociation::poll_outbox)
         {
-            self.tracker.note_sent(&packet);
-            self.transmits.push_back(packet);
+            self.transmit_or_hold(now, packet);
         }
     }
 }

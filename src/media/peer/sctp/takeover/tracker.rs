@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use minicbor::{Decode, Encode};
 
+use super::log::ReceiveLog;
 use crate::peer::sctp::CUSTOM_MAX;
 use crate::peer::sctp::wire::{
     self, COOKIE_ECHO, Chunk, Data, FORWARD_TSN, INIT, INIT_ACK, RE_CONFIG, RESET_OUTGOING, SACK,
@@ -30,6 +31,7 @@ const FORWARD_TSN_SUPPORTED: u16 = 0xc000;
 
 /// The state needed to restore an established association on another node.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct AssociationState {
     /// Verification tag of packets from the client.
     #[n(0)]
@@ -68,6 +70,9 @@ pub(crate) struct AssociationState {
     /// The stream id of each of LiveKit's channels that has opened, by discriminant.
     #[n(11)]
     pub(crate) channels: Option<[Option<u16>; 3]>,
+    /// The home's own log. Only a proxy offer has it.
+    #[n(12)]
+    pub(crate) log: Option<Box<ReceiveLog>>,
 }
 
 const fn is_zero(count: &u16) -> bool {
@@ -150,6 +155,15 @@ impl AssociationTracker {
         if let Some(state) = &mut self.state {
             state.channels = Some(ids);
         }
+    }
+
+    /// Returns the client's initial TSN in the handshake in which this node chose `tag`.
+    pub(crate) fn first_tsn(&self, tag: u32) -> Option<u32> {
+        let known = self
+            .handshakes
+            .iter()
+            .find(|one| one.ours.is_some_and(|ours| ours.tag == tag));
+        known.map(|handshake| handshake.client_first)
     }
 
     /// Continues tracking from a restored state.
@@ -242,6 +256,7 @@ impl AssociationTracker {
             streams: Vec::with_capacity(4),
             custom: None,
             channels: None,
+            log: None,
             pending_skips: 0,
         });
     }

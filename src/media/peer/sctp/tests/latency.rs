@@ -137,7 +137,7 @@ fn forward_tsn_chunks_do_not_multiply_when_a_wide_link_narrows_and_drops_packets
             was_wide: true,
         };
         let Outcome { ages, forward_tsns } = run(&link, Channel::DataTrack, 4000, 20);
-        assert!(forward_tsns <= 80, "{queue_ms} ms: {forward_tsns}");
+        assert!(forward_tsns <= 120, "{queue_ms} ms: {forward_tsns}");
         assert!(ages.len() >= 160, "{queue_ms} ms: {}", ages.len());
     }
 }

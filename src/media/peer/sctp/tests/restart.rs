@@ -118,6 +118,7 @@ pub(super) struct Link {
     /// If set, collects the delivery tokens instead of dropping them. The messages then count as
     /// undelivered, as if the recipients had stalled.
     pub(super) retained_tokens: Option<Vec<DeliveryToken>>,
+    pub(super) standby: super::log::Standby,
 }
 
 impl Link {
@@ -135,10 +136,12 @@ impl Link {
             opened: Vec::new(),
             received: Vec::new(),
             retained_tokens: None,
+            standby: Default::default(),
         }
     }
 
     pub(super) fn flush(&mut self) {
+        self.standby.confirm_due(self.now, &mut self.server);
         let due = self.now + DELAY;
         for packet in self.browser.drive(self.now) {
             if self.losses_up > 0 {
@@ -157,7 +160,14 @@ impl Link {
         while let Some(event) = self.server.poll_event() {
             match event {
                 SctpEvent::Open(channel) => self.opened.push(channel),
-                SctpEvent::Data(channel, payload, token) => {
+                SctpEvent::Log(update) => self
+                    .standby
+                    .updates
+                    .push_back((self.now + self.standby.delay, *update)),
+                SctpEvent::Data(channel, payload, mut token) => {
+                    if let Some(guards) = &mut self.standby.unreplicated {
+                        guards.extend(token.unreplicated.take());
+                    }
                     self.received.push((channel, payload));
                     if let Some(retained_tokens) = &mut self.retained_tokens {
                         retained_tokens.push(token);
@@ -173,7 +183,12 @@ impl Link {
         self.flush();
         while !done(self) {
             let next = self.wire.front().map(|(at, ..)| *at);
-            let deadlines = [next, self.browser.deadline(), self.server.deadline()];
+            let deadlines = [
+                next,
+                self.standby.updates.front().map(|(at, _)| *at),
+                self.browser.deadline(),
+                self.server.deadline(),
+            ];
             let now = deadlines.into_iter().flatten().min().expect("not stuck");
             self.now = self.now.max(now);
             assert!(self.now - start <= limit, "not within {limit:?}");

@@ -1,5 +1,5 @@
 //! Tests of restoring an association from a snapshot, with dcsctp as the client. All data that the
-//! previous home did not acknowledge must reach the new home.
+//! previous home did not acknowledge must reach the new home. There is no receive log, as after the loss of a region.
 
 use dcsctp::api::DcSctpSocket;
 
@@ -10,14 +10,14 @@ use crate::peer::sctp::takeover::restore::PreviousAssociation;
 use crate::peer::sctp::takeover::tracker::PENDING_SKIPS_MAX;
 use crate::peer::sctp::wire;
 
-const STREAM: u16 = 2;
-const LOSSY: u16 = 3;
+pub(super) const STREAM: u16 = 2;
+pub(super) const LOSSY: u16 = 3;
 /// Payload of a test's final message, which checks that the channel still works. It exceeds all
 /// other payload values.
 const PROBE: u8 = 200;
 const CHANNELS: [(Channel, u16); 2] = [(Channel::Reliable, STREAM), (Channel::Lossy, LOSSY)];
 /// Timeout for each wait in these tests, long enough for the client's fourth retransmission.
-const TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Link {
     /// Returns an idle, connected client and server with the reliable channel open.
@@ -27,23 +27,26 @@ impl Link {
         link
     }
 
-    fn state(&self) -> AssociationState {
+    pub(super) fn state(&self) -> AssociationState {
         self.server.state().cloned().expect("established")
     }
 
     /// Simulates a crash: replaces the server with a new server that will restore `state`. Drops
     /// packets in flight, but keeps `received`.
-    fn kill(&mut self, state: AssociationState, sequence: u32) {
+    pub(super) fn kill(&mut self, mut state: AssociationState, sequence: u32) {
         self.flush();
         self.wire.clear();
         self.opened.clear();
-        self.server = Sctp::new(ChannelPlan::Client, DataLimits::default());
+        self.server = Sctp::new(ChannelPlan::Client, self.server.limits.clone());
+        self.standby.updates.clear();
+        self.server
+            .restore_log(self.now, &mut state, self.standby.log.as_slice());
         let previous = PreviousAssociation { state, sequence };
         self.server.restore_channels(&CHANNELS, Some(previous));
     }
 
     /// Advances the clock by `time` and drops all packets.
-    fn outage(&mut self, time: Duration) {
+    pub(super) fn outage(&mut self, time: Duration) {
         let until = self.now + time;
         while let Some(at) = self.browser.deadline().filter(|at| *at <= until) {
             self.now = self.now.max(at);
@@ -55,7 +58,7 @@ impl Link {
     }
 
     /// Starts restoring the SCTP association, and asserts that this completes within one RTT.
-    fn accept(&mut self) {
+    pub(super) fn accept(&mut self) {
         self.server.begin(self.now);
         let took = self.run(TIMEOUT, |link| link.opened.len() == 2);
         assert!(took <= 2 * DELAY, "one round trip: {took:?}");
@@ -68,7 +71,7 @@ impl Link {
         self.accept();
     }
 
-    fn client_sends(&mut self, numbers: std::ops::Range<u8>) {
+    pub(super) fn client_sends(&mut self, numbers: std::ops::Range<u8>) {
         for number in numbers {
             self.browser.send(STREAM, BINARY, &[number]);
         }
@@ -81,7 +84,7 @@ impl Link {
         }
     }
 
-    fn delivered(&self) -> Vec<u8> {
+    pub(super) fn delivered(&self) -> Vec<u8> {
         let messages = self.received.iter();
         messages
             .filter(|(channel, _)| *channel == Channel::Reliable)
@@ -106,7 +109,7 @@ impl Link {
         link
     }
 
-    fn expect_delivered(&mut self, all: std::ops::Range<u8>) -> Duration {
+    pub(super) fn expect_delivered(&mut self, all: std::ops::Range<u8>) -> Duration {
         let len = all.len();
         let took = self.run(TIMEOUT, |link| link.delivered().len() >= len);
         assert_eq!(self.delivered(), all.collect::<Vec<_>>());
@@ -114,13 +117,13 @@ impl Link {
     }
 
     /// Runs until all client messages are acknowledged, then clears `received`.
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         let until = self.now + Duration::from_millis(500);
         self.run_until(until);
         self.received.clear();
     }
 
-    fn run_until(&mut self, until: Instant) {
+    pub(super) fn run_until(&mut self, until: Instant) {
         let limit = until - self.now + DELAY;
         self.browser.wake_at(until);
         self.run(limit, |link| link.now >= until);
@@ -402,23 +405,6 @@ fn new_data_message_is_delivered_when_the_client_resends_an_older_one_after_take
     link.client_sends_numbered([5, 4]);
     link.run(Duration::from_millis(700), |link| link.received.len() == 3);
     assert_eq!(link.numbers(), [4, 5, 4]);
-    assert_eq!(link.browser.restarts, 0);
-}
-
-#[test]
-fn message_resent_by_the_sdk_after_takeover_is_delivered_without_an_sctp_retransmission() {
-    let mut link = Link::taken_over_after_three(4..5);
-    link.expect_delivered(0x80..0x81);
-    link.losses_up = 1;
-    for number in [5, 6, 5] {
-        link.client_sends_numbered([number]);
-        link.flush();
-    }
-    let took = link.run(TIMEOUT, |link| link.received.len() == 4);
-    assert_eq!(took, DELAY, "delivered without a retransmission timeout");
-    assert_eq!(link.numbers(), [4, 5, 6, 5]);
-    link.received.clear();
-    link.exchange_messages();
     assert_eq!(link.browser.restarts, 0);
 }
 
