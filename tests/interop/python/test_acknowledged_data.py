@@ -65,7 +65,9 @@ def test_byte_stream_arrives_whole(cluster, room, names, fault, loss_percent):
                 home.kill()
             elif fault == "freeze":
                 stack.enter_context(home.frozen())
-            fault_at = (await sender.event("reconnecting", since))["at"] if fault == "drain" else now_ms()
+            elif fault == "drain":
+                await until(lambda: home.log.read_text().count("proxying a session's paths") == 2, 30, "both clients move")
+            fault_at = now_ms()
             (ended,) = await until(lambda: receiver.named("stream_ended"), 150, "the stream ends")
             print(f"{(ended['at'] - since) / 1000:.2f} s")
             assert ended["whole"], ended
