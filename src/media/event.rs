@@ -250,9 +250,8 @@ pub enum Event {
         /// The highest SRTP indices that are safe to send once this takeover checkpoint is stored.
         /// Pass them back in [`Command::GrantCredit`](crate::command::Command::GrantCredit).
         credit: SendCredit,
-        /// Whether a standby that has the earlier checkpoints can do without this one. Only the
-        /// packet indices have advanced, and not by much.
-        is_routine: bool,
+        /// How soon the standbys need it.
+        urgency: Urgency,
     },
     /// The first packet of a relayed track arrived from another node. Reported for the admin
     /// interface.
@@ -262,4 +261,15 @@ pub enum Event {
         /// The source node.
         from: NodeId,
     },
+}
+
+/// How soon the standbys need a checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Urgency {
+    /// Their last one is still good, so only a new standby needs it. It lacks the path.
+    Routine,
+    /// Counters have advanced, so it may wait for a link's next batch.
+    Periodic,
+    /// A takeover would miss something without it, such as a new stream.
+    Urgent,
 }

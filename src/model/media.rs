@@ -157,6 +157,8 @@ pub struct Quirks {
     pub standby_candidate: Option<CandidateDelivery>,
     /// The client stops reading a track when its SSRC changes. Only its standby or a proxy can continue its streams.
     pub needs_stable_ssrcs: bool,
+    /// The client passes repeated data messages to its application, and reports none that it has received.
+    pub keeps_repeats: bool,
 }
 
 /// What a node withholds from a peer connection, so that a client without signalling resumes.

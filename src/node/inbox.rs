@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use flotilla_media::backlog::Share;
+use flotilla_media::event::Urgency;
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::sctp::{LogUpdate, Unreplicated};
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
@@ -110,8 +111,8 @@ pub enum Message {
         snapshot: Box<ConnectionSnapshot>,
         /// The SRTP indices that it may use once the checkpoint is stored.
         credit: SendCredit,
-        /// Whether only a new standby needs it.
-        is_routine: bool,
+        /// How soon the standbys need it.
+        urgency: Urgency,
     },
     /// Another node serves the participant as of the given epoch. The session ends at once and
     /// confirms through the oneshot sender.

@@ -755,7 +755,7 @@ impl Shard {
                     peer,
                     snapshot,
                     credit,
-                    is_routine,
+                    urgency,
                 } => {
                     if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
                         // Later checkpoints replace this one, but do not repeat its descriptions.
@@ -764,7 +764,7 @@ impl Shard {
                             target: peers::target(peer),
                             snapshot,
                             credit,
-                            is_routine,
+                            urgency,
                         };
                         if may_be_lost {
                             inbox.offer(message);

@@ -285,6 +285,8 @@ pub struct Metrics {
     pub shard_load: IntGauge,
     /// Signal connections closed because the client did not read.
     pub slow_sockets: IntCounter,
+    /// Updates of receive logs that were confirmed without a live peer.
+    pub acknowledged_alone: IntCounter,
     /// Sessions ended by an inbox overflow.
     pub session_overruns: IntCounter,
     /// Reliable data messages that a session missed because it was too far behind.
@@ -486,7 +488,8 @@ impl Metrics {
                 "flotilla_slow_sockets_total",
                 "Signal connections closed because the client did not read",
             )?,
-            session_overruns: make.counter(
+            acknowledged_alone: make.counter("flotilla_data_acknowledged_alone_total", "Acknowledgements of client data without a copy, because every other node of the region was down")?,
+session_overruns: make.counter(
                 "flotilla_session_overruns_total",
                 "Sessions ended by an inbox overflow",
             )?,

@@ -112,6 +112,7 @@ pub fn quirks(client: &Client, device: &str, is_recorder: bool) -> Quirks {
         standby_candidate,
         // Pion reports a new SSRC as a new track, which LiveKit's egress worker ignores.
         needs_stable_ssrcs: is_recorder && client.sdk == Sdk::Go as i32,
+        keeps_repeats: client.sdk == Sdk::Go as i32,
         ..Quirks::default()
     }
 }

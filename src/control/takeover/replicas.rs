@@ -77,6 +77,11 @@ impl Replicas {
         chosen.iter().all(|process| self.synced.contains(process))
     }
 
+    /// Records that the home has its lease again, so that the next expiry starts a new wait.
+    pub const fn handle_lease_renewed(&mut self) {
+        self.fenced_since = None;
+    }
+
     /// Records that an update was not sent.
     pub fn reset(&mut self) {
         self.synced.clear();

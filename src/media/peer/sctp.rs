@@ -666,12 +666,10 @@ impl Sctp {
             let Ok(Ok(Some(message))) = read else {
                 return;
             };
-            // It stands for a lossy chunk that the previous home has received.
-            if message.ppi == Ppi::Unknown && self.restored.is_some() {
-                continue;
-            }
             if message.ppi == Ppi::Dcep {
-                if let Ok(bytes) = message.to_payload(self.limits.message_bytes_max) {
+                if let Ok(bytes) = message.to_payload(self.limits.message_bytes_max)
+                    && bytes[..] != takeover::log::PLACEHOLDER
+                {
                     self.handle_dcep(now, association, id, bytes.freeze());
                 }
                 continue;

@@ -123,7 +123,7 @@ pub struct Progress {
     records: u64,
     ssrcs: usize,
     sent: u64,
-    delivered: u64,
+    pub(crate) delivered: u64,
 }
 
 impl Progress {

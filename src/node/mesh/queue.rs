@@ -56,7 +56,12 @@ impl Queued {
     }
 
     fn may_wait(&self) -> bool {
-        self.body.is_copy() && !matches!(&self.body, Body::LogCopy(copy) if copy.is_urgent)
+        match &self.body {
+            Body::LogCopy(copy) => !copy.is_urgent,
+            Body::Checkpoint(checkpoint) => checkpoint.is_periodic,
+            Body::CheckpointAck(_) => true,
+            body => body.is_copy(),
+        }
     }
 
     fn len(&self) -> usize {

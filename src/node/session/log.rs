@@ -1,17 +1,44 @@
 //! Copies a client's receive logs to its standbys, and tells the engine when its SACKs may leave.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flotilla_control::takeover::replicas::{Action, choose};
 use flotilla_media::command::Command;
-use flotilla_media::peer::sctp::{Confirmation, LogUpdate};
+use flotilla_media::peer::sctp::{Confirmation, LogUpdate, Unreplicated};
 use flotilla_media::peer::snapshot::encode;
 use flotilla_signal::media::Target;
+use tokio::runtime::Handle;
 
 use super::task::Task;
 use crate::mesh::{Body, proto};
 use crate::receipt::Receipt;
 use crate::shard::ShardCommand;
+
+/// How long a message stays in the receive log after one of its destinations has failed. The standbys have it
+/// meanwhile, and the recipients' new homes ask for it.
+const FAILED_RETENTION: Duration = Duration::from_secs(1);
+
+/// Releases a message late, unless its guard was taken.
+struct LateRelease(Option<Unreplicated>);
+
+impl Drop for LateRelease {
+    fn drop(&mut self) {
+        if let Some(guard) = self.0.take()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(async move {
+                tokio::time::sleep(FAILED_RETENTION).await;
+                drop(guard);
+            });
+        }
+    }
+}
+
+/// Returns a receipt that keeps a message in its sender's receive log until its destinations have it.
+pub(super) fn receipt_for(guard: Unreplicated) -> Receipt {
+    let release = LateRelease(Some(guard));
+    Receipt::new(move || drop({ release }.0.take()))
+}
 
 impl Task {
     pub(super) fn copy_log(&mut self, now: Instant, target: Target, update: &LogUpdate) {
@@ -40,6 +67,9 @@ impl Task {
             Action::RequestAll => return confirm(Confirmation::Incomplete),
             Action::Wait => return,
         };
+        if nodes.is_empty() && state.nodes.len() > 1 {
+            self.node.metrics.acknowledged_alone.inc();
+        }
         let stored = Confirmation::Stored(update.number);
         let receipt = Receipt::new(move || {
             // After a freeze of this node, the copy may have arrived later than a new home's claim.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use flotilla_control::audience::webhooks::RESUME_WINDOW;
 use flotilla_control::takeover::claim::Move;
 use flotilla_media::command::Command;
+use flotilla_media::event::Urgency;
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
@@ -348,15 +349,20 @@ impl Task {
         target: Target,
         snapshot: Box<ConnectionSnapshot>,
         credit: SendCredit,
-        is_routine: bool,
+        urgency: Urgency,
     ) {
         let Some(epoch) = self.session.movable().and(self.session.epoch()) else {
             return;
         };
         let session = self.session_ref(epoch);
-        if !is_routine {
-            self.checkpoints
-                .send_connection(&session, target, *snapshot, credit);
+        if urgency != Urgency::Routine {
+            self.checkpoints.send_connection(
+                &session,
+                target,
+                *snapshot,
+                credit,
+                urgency == Urgency::Periodic,
+            );
         } else if !self.checkpoints.is_synced(&session) {
             // A routine checkpoint lacks the path.
             self.shard

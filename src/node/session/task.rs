@@ -347,7 +347,7 @@ impl Task {
                 unreplicated,
                 share,
             } => {
-                self.receipt = unreplicated.map(|guard| Receipt::new(move || drop(guard)));
+                self.receipt = unreplicated.map(super::log::receipt_for);
                 self.share = Some(share);
                 let event = signal_media::Event::Data { channel, payload };
                 self.session.handle(now, Input::Media(event));
@@ -408,9 +408,9 @@ impl Task {
                 target,
                 snapshot,
                 credit,
-                is_routine,
+                urgency,
             } => {
-                self.checkpoint_connection(target, snapshot, credit, is_routine)
+                self.checkpoint_connection(target, snapshot, credit, urgency)
                     .await
             }
             Message::Release(epoch, gone) => {
@@ -442,7 +442,13 @@ impl Task {
             Message::Drain if !self.session.kind().has_signalling() && !self.is_draining() => {}
             Message::Drain => self.session.handle(now, Input::Drain),
             Message::LeaseExpired => self.session.handle(now, Input::LeaseExpired),
-            Message::LeaseRenewed => self.session.handle(now, Input::LeaseRenewed),
+            Message::LeaseRenewed => {
+                self.replicas
+                    .iter_mut()
+                    .flatten()
+                    .for_each(Replicas::handle_lease_renewed);
+                self.session.handle(now, Input::LeaseRenewed);
+            }
             Message::Stopping if !self.session.outlasts_drain() => {}
             Message::Stopping | Message::Shutdown => self.session.handle(now, Input::Shutdown),
         }

@@ -116,6 +116,7 @@ impl CheckpointSender {
         target: Target,
         mut snapshot: ConnectionSnapshot,
         credit: SendCredit,
+        is_periodic: bool,
     ) {
         let state = self.takeover.group.state();
         let successor = snapshot.path.as_ref().and_then(|path| path.successor);
@@ -130,7 +131,10 @@ impl CheckpointSender {
             cipher.seal(sid, &snapshot, wall),
             descriptions.unwrap_or_default(),
         );
-        let mut parts = proto::Checkpoint::default();
+        let mut parts = proto::Checkpoint {
+            is_periodic,
+            ..Default::default()
+        };
         match target {
             Target::Publisher => (parts.publisher, parts.publisher_descriptions) = sealed,
             Target::Subscriber => (parts.subscriber, parts.subscriber_descriptions) = sealed,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::command::PeerId;
 use crate::engine::Engine;
-use crate::event::Event;
+use crate::event::{Event, Urgency};
 
 use crate::peer::snapshot::ConnectionSnapshot;
 use crate::tick::{TICK, last_tick};
@@ -17,14 +17,18 @@ use crate::tick::{TICK, last_tick};
 /// client that keeps creating RTP streams.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
+/// Interval while messages reach a client that keeps repeats. A new home repeats those after the last checkpoint.
+const INTERVAL_WITH_DELIVERIES: Duration = Duration::from_millis(250);
+
 impl Engine {
     /// Emits a takeover checkpoint now, if the peer connection is established.
     pub(crate) fn checkpoint(&mut self, now: Instant, id: PeerId) {
-        self.checkpoint_before(now, self.next_checkpoint(now), id, false);
+        self.checkpoint_before(now, self.next_checkpoint(now), id, Urgency::Urgent);
     }
 
     /// Emits a takeover checkpoint and schedules the following checkpoint for `next`.
-    fn checkpoint_before(&mut self, now: Instant, next: Instant, id: PeerId, is_routine: bool) {
+    fn checkpoint_before(&mut self, now: Instant, next: Instant, id: PeerId, urgency: Urgency) {
+        let is_routine = urgency == Urgency::Routine;
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
@@ -57,7 +61,7 @@ impl Engine {
             peer: id,
             snapshot,
             credit,
-            is_routine,
+            urgency,
         });
     }
 
@@ -86,6 +90,13 @@ impl Engine {
 
     /// Emits a takeover checkpoint if it is due and the peer connection's state has changed.
     pub(crate) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
+        if let Some(peer) = self.peers.get_mut(&id)
+            && peer.negotiation.quirks().keeps_repeats
+            && let Some((at, made)) = peer.checkpoint.made
+            && made.delivered != peer.transport.progress().delivered
+        {
+            peer.checkpoint.due = peer.checkpoint.due.min(Some(at + INTERVAL_WITH_DELIVERIES));
+        }
         self.checkpoint_if_due_by(now, now, id);
     }
 
@@ -105,15 +116,21 @@ impl Engine {
         let is_known = peer.checkpoint.made.is_some_and(|(_, at)| at == progress);
         let stored = peer.checkpoint.bandwidth;
         let is_outdated = |newer| stored.is_none_or(|stored| stored.is_outdated_by(&newer));
-        let is_needed = std::mem::take(&mut peer.checkpoint.is_urgent)
+        let is_urgent = std::mem::take(&mut peer.checkpoint.is_urgent) || peer.described.is_new();
+        let is_needed = is_urgent
             || is_standby_behind
-            || peer.described.is_new()
             || self.router.bandwidth(now, id).is_some_and(is_outdated);
         if is_needed || !is_known {
             let is_close = (peer.checkpoint.sent).is_some_and(|sent| progress.is_close_to(sent));
-            let is_routine = is_close && !is_needed;
+            let urgency = if is_urgent {
+                Urgency::Urgent
+            } else if is_close && !is_needed {
+                Urgency::Routine
+            } else {
+                Urgency::Periodic
+            };
             peer.checkpoint.due = None;
-            self.checkpoint_before(now, next, id, is_routine);
+            self.checkpoint_before(now, next, id, urgency);
         } else {
             peer.checkpoint.due = Some(next);
         }

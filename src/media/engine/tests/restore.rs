@@ -4,6 +4,7 @@
 use super::takeover::{Call, Protocol};
 use super::*;
 use crate::command::Standby;
+use crate::event::Urgency;
 use crate::peer::snapshot::SRTP_INDEX_SKIP;
 use flotilla_model::media::CandidateDelivery;
 
@@ -202,7 +203,7 @@ fn rtp_pauses_without_send_credit_if_the_client_does_not_renegotiate() {
             Event::Checkpoint {
                 peer: id,
                 credit,
-                is_routine: false,
+                urgency: Urgency::Periodic | Urgency::Urgent,
                 ..
             } if *id == peer(call.bob) => Some(Command::GrantCredit {
                 peer: *id,

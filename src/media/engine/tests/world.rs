@@ -17,6 +17,7 @@ use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
 use crate::command::{Command, PeerId, PeerRole, Quirks, Restore, Settings};
 use crate::engine::{Engine, EngineConfig};
 use crate::event::Event;
+use crate::event::Urgency;
 
 use crate::peer::demux::{Class, classify};
 use crate::peer::dtls::{self, Certificate, Fingerprint};
@@ -215,7 +216,7 @@ impl World {
             Event::Checkpoint {
                 peer,
                 snapshot,
-                is_routine: false,
+                urgency: Urgency::Periodic | Urgency::Urgent,
                 ..
             } if *peer == PeerId(client as u64) => Some((at, snapshot)),
             _ => None,

@@ -30,6 +30,9 @@ pub(super) const RESET_OUTGOING: u16 = 13;
 pub(super) const RESET_INCOMING: u16 = 14;
 pub(super) const RESET_RESPONSE: u16 = 16;
 
+/// Payload protocol identifier of DCEP, which is reliable on every channel (RFC 8832 §6).
+pub(super) const DCEP: u32 = 50;
+
 /// Size of a chunk header: type, flags and length.
 pub(super) const CHUNK_HEADER_LEN: usize = 4;
 /// Offset of the verification tag in the common header.

@@ -143,6 +143,7 @@ fn sdp_offer_and_tracks_in_a_join_request_reach_the_media_engine_immediately() {
                     needs_dependency_descriptor: false,
                     standby_candidate: None,
                     needs_stable_ssrcs: false,
+                    keeps_repeats: false,
                 },
             restore: None,
         },

@@ -1,6 +1,7 @@
 //! Tests when an engine takes checkpoints, and that their timers cost few wakeups.
 
 use super::*;
+use crate::event::Urgency;
 
 #[test]
 fn connection_is_checkpointed_periodically_while_media_flows_but_not_while_idle() {
@@ -27,7 +28,7 @@ fn connection_is_checkpointed_periodically_while_media_flows_but_not_while_idle(
     let needed = |world: &World| {
         let id = peer(alice);
         world.count_events(
-            |e| matches!(e, Event::Checkpoint { peer, is_routine: false, .. } if *peer == id),
+            |e| matches!(e, Event::Checkpoint { peer, urgency: Urgency::Periodic | Urgency::Urgent, .. } if *peer == id),
         )
     };
     call.play(4..54);

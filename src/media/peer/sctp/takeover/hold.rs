@@ -32,8 +32,10 @@ const OVERRUN_BYTES: usize = 3 * 1024 * 1024;
 const PACKET_BYTES_MAX: usize = 96 * 1024;
 /// Maximum number of waiting SACKs. A further one replaces the newest.
 const WAITING_MAX: usize = 256;
-/// Payload protocol identifier of DCEP, which is reliable on every channel (RFC 8832 §6).
-const DCEP: u32 = 50;
+/// With this many updates in flight, no further one is urgent.
+const IN_FLIGHT_MAX: u64 = 32;
+/// A SACK is not taken for lossy while more chunks than this are uncopied. That bounds its cost.
+const UNCOPIED_MAX: usize = 256;
 
 /// Keeps a received message in its sender's [`ReceiveLog`]. Drop it once the message is replicated.
 #[derive(Clone, Debug)]
@@ -101,6 +103,8 @@ pub struct SackHold {
     /// The highest TSN of a reliable or copied chunk, until a confirmed SACK has passed it.
     unconfirmed: Option<u32>,
     unacknowledged_bytes: usize,
+    /// The number and the chunks' size of each update that has no confirmation yet.
+    in_flight: VecDeque<(u64, usize)>,
     last_update: u64,
     last_stored: u64,
     update_at: Option<Instant>,
@@ -117,6 +121,7 @@ impl SackHold {
             log,
             needs_all: true,
             last_update: self.last_update,
+            last_stored: self.last_update,
             ..Self::default()
         };
     }
@@ -166,7 +171,7 @@ impl SackHold {
             };
             self.unacknowledged_bytes += chunk.bytes.len();
             let copy = if streams.lossy.contains(&Some(data.stream))
-                && chunk.u32(Data::PPID_AT) != Some(DCEP)
+                && chunk.u32(Data::PPID_AT) != Some(wire::DCEP)
             {
                 log::placeholder(&data)
             } else {
@@ -207,6 +212,7 @@ impl SackHold {
         // A new home can tell by the next SSN that the chunks before a reliable message were lossy.
         let is_lossy = self.unconfirmed.is_none()
             && gaps == 0
+            && self.uncopied.0.len() <= UNCOPIED_MAX
             && log.next_ssn.is_some()
             && !streams.has_custom;
         let is_exempt = Some(now) < self.exempt_until;
@@ -229,7 +235,8 @@ impl SackHold {
         });
         self.is_urgent |= gaps > 0 || self.unacknowledged_bytes >= URGENT_BYTES;
         self.log();
-        self.schedule(if self.is_urgent || self.pending.is_empty() {
+        let has_room = self.last_update < self.last_stored + IN_FLIGHT_MAX;
+        self.schedule(if has_room && (self.is_urgent || self.pending.is_empty()) {
             now
         } else {
             now + REPLICATION_WAIT
@@ -252,7 +259,8 @@ impl SackHold {
             .copied
             .take_if(|tsn| !is_before(replicated, *tsn))
             .is_some();
-        let is_needed = releases || self.needs_all || !self.waiting.is_empty();
+        let is_needed =
+            releases || self.needs_all || !self.waiting.is_empty() || !self.in_flight.is_empty();
         let update = if is_needed { self.update() } else { None };
         if !self.is_idle() {
             self.schedule(now + RETRY_INTERVAL);
@@ -263,15 +271,21 @@ impl SackHold {
     /// Handles the node's answer to an update. Call [`Self::poll`] afterwards.
     pub fn confirm(&mut self, now: Instant, confirmation: Confirmation) {
         match confirmation {
-            Confirmation::Stored(number) => self.last_stored = self.last_stored.max(number),
+            Confirmation::Stored(number) => {
+                self.last_stored = self.last_stored.max(number);
+                self.in_flight.retain(|(update, _)| *update > number);
+            }
             Confirmation::Needless => {
                 self.exempt_until = Some(now + EXEMPTION);
                 self.waiting.iter_mut().for_each(|sack| sack.update = 0);
+                self.last_stored = self.last_update;
+                self.in_flight.clear();
                 self.needs_all = true;
                 self.copied = None;
                 self.update_at = None;
             }
             Confirmation::Incomplete => {
+                self.exempt_until = None;
                 self.needs_all = true;
                 self.schedule(now);
             }
@@ -294,17 +308,22 @@ impl SackHold {
         Some(sack.packet)
     }
 
-    /// Whether the log has no room for the DATA of `packet`. Only a client that ignores its window gets there.
+    /// Whether the log or the link has no room for the DATA of `packet`. Only a client that ignores its window gets there.
     pub(crate) fn is_overrun_by(&mut self, packet: &[u8]) -> bool {
-        let Some(log) = self.log().filter(|log| log.bytes() > OVERRUN_BYTES) else {
+        let in_flight: usize = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
+        let Some((log, data)) = self
+            .log()
+            .zip(wire::chunks(packet).find_map(|chunk| Data::of(&chunk)))
+        else {
             return false;
         };
-        wire::chunks(packet)
-            .find_map(|chunk| Data::of(&chunk))
-            .is_some_and(|data| {
-                data.tsn != log.cumulative.wrapping_add(1)
-                    || log.bytes() + PACKET_BYTES_MAX > log::BYTES_MAX
-            })
+        let is_next = data.tsn == log.cumulative.wrapping_add(1);
+        log.bytes().max(in_flight)
+            > if is_next {
+                log::BYTES_MAX - PACKET_BYTES_MAX
+            } else {
+                OVERRUN_BYTES
+            }
     }
 
     fn update(&mut self) -> Option<LogUpdate> {
@@ -320,6 +339,8 @@ impl SackHold {
             own.with_only(new)
         };
         if let Some((_, last)) = log.after(log.replicated).last() {
+            self.in_flight
+                .push_back((self.last_update + 1, log.bytes()));
             raise(&mut self.copied, last.tsn);
             raise(&mut self.unconfirmed, last.tsn);
         }
@@ -333,7 +354,7 @@ impl SackHold {
     }
 
     fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.copied.is_none()
+        self.in_flight.is_empty() && self.waiting.is_empty() && self.copied.is_none()
     }
 
     fn schedule(&mut self, at: Instant) {

@@ -15,9 +15,10 @@ use crate::peer::sctp::wire::{self, Chunk, Data, is_before};
 pub(super) const BYTES_MAX: usize = 3584 * 1024;
 /// Bytes added to each chunk's size, which also bounds their number.
 const CHUNK_OVERHEAD: usize = 256;
-/// The payload protocol identifiers of a placeholder, and of string and binary messages (RFC 8831 §8).
-const PLACEHOLDER: u32 = 0;
-const MESSAGES: [u32; 2] = [51, 53];
+/// The payload of a placeholder: a DCEP message of the reserved type (RFC 8832 §8.2.1).
+pub(crate) const PLACEHOLDER: [u8; 1] = [0];
+/// The payload protocol identifiers of DCEP and of empty messages (RFC 8831 §8). Any other one carries a message.
+const WITHOUT_CONTENT: [u32; 3] = [wire::DCEP, 56, 57];
 
 /// A position in a client's SCTP stream, with the received chunks whose messages are not yet replicated.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
@@ -103,7 +104,7 @@ impl ReceiveLog {
                 partial = Some((data.tsn.wrapping_add(1), message));
             } else if chunk
                 .u32(Data::PPID_AT)
-                .is_some_and(|ppid| MESSAGES.contains(&ppid))
+                .is_some_and(|ppid| !WITHOUT_CONTENT.contains(&ppid))
             {
                 messages.push((data.stream, message.into()));
             }
@@ -149,13 +150,13 @@ impl ReceiveLog {
         }
         let passed: Vec<_> = self
             .range(self.cumulative, cumulative)
-            .map(|(chunk, data)| (data, chunk.u32(Data::PPID_AT)))
+            .map(|(chunk, data)| (data, is_placeholder(&chunk)))
             .collect();
         self.cumulative = cumulative;
         let mut boundary = None;
-        for (data, ppid) in passed.into_iter().filter(|(data, _)| data.ends()) {
+        for (data, is_placeholder) in passed.into_iter().filter(|(data, _)| data.ends()) {
             boundary = Some(data.tsn);
-            if ppid == Some(PLACEHOLDER) {
+            if is_placeholder {
                 self.remove(data.tsn);
             } else if Some(data.stream) == reliable && data.is_ordered() {
                 self.next_ssn = Some(data.ssn.wrapping_add(1));
@@ -182,11 +183,11 @@ impl ReceiveLog {
 
     /// Returns a copy with only these chunks.
     pub(super) fn with_only(&self, tsns: impl Iterator<Item = u32>) -> Self {
-        let chunks = tsns.filter_map(|tsn| Some((tsn, self.chunks.get(&tsn)?.clone())));
-        Self {
-            chunks: chunks.collect(),
-            ..self.position()
+        let mut copy = self.position();
+        for (chunk, data) in tsns.filter_map(|tsn| self.get(tsn)) {
+            copy.insert(data.tsn, chunk.bytes.to_vec());
         }
+        copy
     }
 
     pub(super) fn get(&self, tsn: u32) -> Option<(Chunk<'_>, Data)> {
@@ -216,6 +217,11 @@ impl ReceiveLog {
     }
 }
 
+fn is_placeholder(chunk: &Chunk<'_>) -> bool {
+    chunk.u32(Data::PPID_AT) == Some(wire::DCEP)
+        && chunk.bytes.get(Data::PAYLOAD_AT..) == Some(&PLACEHOLDER)
+}
+
 /// Returns a chunk that takes the TSN and SSN of a lossy chunk, and that a new home does not deliver.
 pub(super) fn placeholder(data: &Data) -> Vec<u8> {
     let mut chunk = vec![0; Data::PAYLOAD_AT + 1];
@@ -230,6 +236,7 @@ pub(super) fn placeholder(data: &Data) -> Vec<u8> {
     wire::set_u32(&mut chunk, Data::TSN_AT, data.tsn);
     wire::set_u16(&mut chunk, Data::STREAM_AT, data.stream);
     wire::set_u16(&mut chunk, Data::SSN_AT, data.ssn);
+    wire::set_u32(&mut chunk, Data::PPID_AT, wire::DCEP);
     chunk
 }
 

@@ -137,19 +137,28 @@ fn unreplicated_messages_close_the_window_until_they_are_released() {
 }
 
 #[test]
-fn client_that_ignores_its_window_cannot_grow_the_log_further() {
-    let mut link = Link::with_standby();
-    let state = link.state();
-    let accepted = (2..10_000).take_while(|ahead| {
-        let mut value = [1; 1000];
-        wire::set_u32(&mut value, 0, state.acknowledged.wrapping_add(*ahead));
-        let mut packet = wire::Packet::new(state.our_tag);
-        packet.push(wire::DATA, &value);
-        link.server
-            .handle(link.now, packet.finish().expect("a chunk"))
-            != Err(Discard::LimitReached)
-    });
-    assert!((2000..3000).contains(&accepted.count()));
+fn client_that_ignores_its_window_fills_neither_the_log_nor_the_link() {
+    for skips in [false, true] {
+        let mut link = Link::with_standby();
+        let state = link.state();
+        let accepted = (1..10_000).take_while(|count| {
+            let tsn = state.acknowledged.wrapping_add(2 * count);
+            let mut packet = wire::Packet::new(state.our_tag);
+            if skips {
+                packet.push(wire::FORWARD_TSN, &tsn.wrapping_sub(2).to_be_bytes());
+            }
+            let mut value = [1; 1000];
+            wire::set_u32(&mut value, 0, tsn);
+            packet.push(wire::DATA, &value);
+            let handled = link
+                .server
+                .handle(link.now, packet.finish().expect("a chunk"));
+            link.now += ms(30);
+            link.server.handle_timeout(link.now);
+            handled != Err(Discard::LimitReached)
+        });
+        assert!((2000..3000).contains(&accepted.count()), "skips: {skips}");
+    }
 }
 
 #[test]
@@ -194,7 +203,8 @@ proptest! {
                 if is_lossy {
                     link.browser.send_lossy(LOSSY, &message);
                 } else {
-                    link.browser.send(STREAM, BINARY, &message);
+                    // Pion can send the payload protocol identifier 0.
+link.browser.send(STREAM, [BINARY, 0][len % 2], &message);
                     sent.push(message);
                 }
                 link.run_for(ms(pause));
