@@ -501,9 +501,6 @@ impl World {
 
     /// Records whether a quorum of voters is available and whether it has a leader.
     pub fn note_quorum(&mut self) {
-        if !self.net.joins_nodes() {
-            self.observer.cut(self.now);
-        }
         let is_lossy = self.net.conditions.loss >= 50;
         let leader = self
             .nodes

@@ -138,15 +138,6 @@ impl Net {
         self.cut.is_empty()
     }
 
-    /// Returns true if no link between two nodes is cut.
-    #[must_use]
-    pub fn joins_nodes(&self) -> bool {
-        let between = |(from, to): &(Endpoint, Endpoint)| {
-            matches!((from, to), (Endpoint::Node(_), Endpoint::Node(_)))
-        };
-        !self.cut.keys().any(between)
-    }
-
     /// Returns the arrival times of a datagram sent now: none if it is lost, two if it is
     /// duplicated.
     pub fn datagram(

@@ -190,8 +190,6 @@ pub struct Context {
     pub last_without_quorum: Time,
     /// The last time at which a voter or link was faulty.
     pub last_trouble: Time,
-    /// The last time at which a link between two nodes was down.
-    pub last_cut: Option<Time>,
 }
 
 impl Context {
@@ -408,11 +406,6 @@ impl Observer {
             self.led = now;
         }
         now - self.led
-    }
-
-    /// Records that a link between two nodes is currently cut.
-    pub const fn cut(&mut self, now: Time) {
-        self.context.last_cut = Some(now);
     }
 
     /// Adds an observed event to the coverage counts and checks it against all invariants.

@@ -1,11 +1,10 @@
 //! Invariant I11: reliable data messages reach every participant in order and without gaps, across
 //! takeovers.
 //!
-//! The guarantee has four limits, which the check allows:
+//! The guarantee has three limits, which the check allows:
 //!
 //! - Nodes buffer messages for a disconnected client for only twenty seconds.
 //! - A previous home that was paused may deliver an old message to a client that has just joined.
-//! - A recently cut link between nodes can cause a gap.
 //! - A message is lost if all nodes that hold it crash. That takes two nodes, or one if there was
 //!   no quorum when it was sent.
 
@@ -22,9 +21,6 @@ use crate::world::World;
 
 /// Time after a join during which a client may receive messages from before the join.
 const JOIN_WINDOW: u64 = secs(5);
-/// Time for which nodes buffer data messages for resending, plus a margin for messages in flight.
-const RETENTION: u64 = secs(25);
-
 /// Maximum delay before the simulator's periodic check detects a loss of quorum.
 const QUORUM_SAMPLE_AGE: u64 = ms(500);
 
@@ -159,9 +155,6 @@ impl Invariant for ExactlyOnce {
             .joined
             .get(*own)
             .is_none_or(|at| context.now - *at < JOIN_WINDOW);
-        let was_cut = context
-            .last_cut
-            .is_some_and(|at| context.now - at < RETENTION);
         // Nodes cache messages for 20 s, so a client may miss some after a longer outage. The
         // threshold is 18 s, because a client notices an outage only after a delay.
         let was_away = *away >= secs(18);
@@ -174,7 +167,7 @@ impl Invariant for ExactlyOnce {
                 !self.is_excused(own, sender, missing)
             }
         };
-        if was_cut || was_away || !(last + 1..*sequence).any(is_lost) {
+        if was_away || !(last + 1..*sequence).any(is_lost) {
             return Ok(());
         }
         Err(format!(
