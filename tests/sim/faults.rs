@@ -501,6 +501,9 @@ impl World {
 
     /// Records whether a quorum of voters is available and whether it has a leader.
     pub fn note_quorum(&mut self) {
+        for node in self.net.nodes_with_cut_links() {
+            self.observer.cut(self.now, node);
+        }
         let is_lossy = self.net.conditions.loss >= 50;
         let leader = self
             .nodes

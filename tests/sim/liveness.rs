@@ -513,11 +513,16 @@ impl World {
     pub fn recovery_read(&mut self, id: u64, done: bool) {
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
-        if !done {
+        // A process that is still starting has its first registration in flight.
+        let is_starting = !process.registered
+            && state
+                .node(NodeId(id))
+                .is_none_or(|own| own.boot != process.boot);
+        if !done || is_starting {
             self.recovery_failed(id);
             return;
         }
-        match recovery(&state, NodeId(id), process.boot, process.open) {
+        match recovery(&state, &process.record, process.open) {
             Recovery::Serve => {
                 let node = NodeId(id);
                 let boot = process.boot;
@@ -537,7 +542,7 @@ impl World {
         let now = self.now;
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
-        let next = recovery(&state, NodeId(id), process.boot, process.open);
+        let next = recovery(&state, &process.record, process.open);
         if done && next == Recovery::Serve {
             process.recovery = RecoveryState::StoppingSessions(now);
         } else {

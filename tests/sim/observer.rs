@@ -190,6 +190,8 @@ pub struct Context {
     pub last_without_quorum: Time,
     /// The last time at which a voter or link was faulty.
     pub last_trouble: Time,
+    /// The last time at which a link of each node was cut, by node id.
+    pub last_cut: [Option<Time>; 16],
 }
 
 impl Context {
@@ -406,6 +408,11 @@ impl Observer {
             self.led = now;
         }
         now - self.led
+    }
+
+    /// Records that a link between `node` and another node is currently cut.
+    pub const fn cut(&mut self, now: Time, node: u64) {
+        self.context.last_cut[node as usize] = Some(now);
     }
 
     /// Adds an observed event to the coverage counts and checks it against all invariants.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
-use flotilla_model::cluster::{LossCause, NodeState};
+use flotilla_model::cluster::{LossCause, Node, NodeState};
 use flotilla_model::id::{BootId, NodeId};
 
 use super::detector::View;
@@ -62,19 +62,26 @@ pub enum Action {
 pub enum Recovery {
     /// End the sessions that moved to other nodes, then serve clients again.
     Serve,
-    /// Register again first, because the node was declared lost.
+    /// Register again first, because the node was declared lost, or the log names its previous process.
     Register,
-    /// Do not serve: the node is unregistered, registered with another boot id, or shutting down.
+    /// Do not serve: the node is unregistered, registered by a process at another address, or shutting down.
     Wait,
 }
 
 /// Returns how a node recovers from an expired lease. `is_open` is whether the node accepts
 /// participants.
 #[must_use]
-pub fn recovery(state: &State, node: NodeId, boot: BootId, is_open: bool) -> Recovery {
-    match state.nodes.get(&node) {
-        Some(own) if own.boot == boot && !own.state.is_lost() => Recovery::Serve,
-        Some(own) if own.boot == boot && is_open => Recovery::Register,
+pub fn recovery(state: &State, record: &Node, is_open: bool) -> Recovery {
+    match state.nodes.get(&record.id) {
+        Some(own) if own.boot == record.boot && !own.state.is_lost() => Recovery::Serve,
+        // A crashed process's registration can commit after its successor's. The read has shown
+        // that the leader reaches this process at that address, so the other one is gone.
+        Some(own)
+            if is_open
+                && (own.boot == record.boot || own.cluster_address == record.cluster_address) =>
+        {
+            Recovery::Register
+        }
         // Wait, because this process may serve only once the replicated node table contains its
         // boot id.
         _ => Recovery::Wait,

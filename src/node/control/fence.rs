@@ -199,7 +199,7 @@ impl Recovery {
             }
         };
         let is_open = self.open.load(Ordering::Relaxed);
-        match fence::recovery(&state, self.record.id, self.record.boot, is_open) {
+        match fence::recovery(&state, &self.record, is_open) {
             fence::Recovery::Serve => {
                 if !self.commit_return().await {
                     return false;
@@ -231,7 +231,7 @@ impl Recovery {
         }
         let is_open = self.open.load(Ordering::Relaxed);
         let state = self.group.state();
-        fence::recovery(&state, node, boot, is_open) == fence::Recovery::Serve
+        fence::recovery(&state, &self.record, is_open) == fence::Recovery::Serve
     }
 
     /// Waits for local sessions to end if their participants now have another home. Those sessions

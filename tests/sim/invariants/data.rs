@@ -5,7 +5,7 @@
 //!
 //! - Nodes buffer messages for a disconnected client for only twenty seconds.
 //! - A previous home that was paused may deliver an old message to a client that has just joined.
-//! - A message is lost if all nodes that hold it crash. That takes two nodes, or one if there was
+//! - A message is lost if all nodes that hold it crash, or some crash and the others are cut off. That takes two nodes, or one if there was
 //!   no quorum when it was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +28,8 @@ const QUORUM_SAMPLE_AGE: u64 = ms(500);
 #[derive(Default)]
 pub struct ExactlyOnce {
     joined: BTreeMap<ParticipantSid, Time>,
-    /// The revision of the replicated state at which each participant joined.
-    listed: BTreeMap<ParticipantSid, Revision>,
+    /// The revision of the replicated state at which each participant joined, and when a node first applied it.
+    listed: BTreeMap<ParticipantSid, (Revision, Time)>,
     homes: BTreeMap<ParticipantSid, u64>,
     messages: BTreeMap<(ParticipantSid, u32), Copies>,
 }
@@ -42,6 +42,8 @@ struct Copies {
     /// Whether the message was sufficiently replicated, which means that two nodes received it.
     /// Also true if the cluster had no quorum when the message was sent.
     enough: bool,
+    /// Whether a node has crashed with its copy.
+    has_crashed: bool,
     sent: Time,
     /// The state revision that the sender's home had applied when it forwarded the message to other
     /// nodes.
@@ -52,6 +54,15 @@ impl Copies {
     fn add(&mut self, node: u64) {
         self.holders.insert(node);
         self.enough |= self.holders.len() >= 2;
+    }
+
+    fn is_cut_off(&self, context: &Context) -> bool {
+        self.enough
+            && self.has_crashed
+            && self
+                .holders
+                .iter()
+                .all(|node| context.last_cut[*node as usize] >= Some(self.sent))
     }
 
     fn is_gone(&self) -> bool {
@@ -67,8 +78,11 @@ impl ExactlyOnce {
             }
             Fact::Applied { advance, .. } => {
                 for change in &advance.changes {
-                    let joined = change.events.iter().filter_map(joiner);
-                    self.listed.extend(joined.map(|sid| (sid, change.revision)));
+                    for sid in change.events.iter().filter_map(joiner) {
+                        self.listed
+                            .entry(sid)
+                            .or_insert((change.revision, context.now));
+                    }
                 }
             }
             Fact::Serves { node, sid, .. } => {
@@ -96,7 +110,7 @@ impl ExactlyOnce {
             // because messages sent during the downtime never arrived.
             Fact::Ended { node, .. } | Fact::Started { node, .. } => {
                 for copies in self.messages.values_mut() {
-                    copies.holders.remove(node);
+                    copies.has_crashed |= copies.holders.remove(node);
                 }
             }
             _ => {}
@@ -119,7 +133,10 @@ impl ExactlyOnce {
         let copies = self.messages.get(&(sender.clone(), sequence));
         copies
             .zip(self.listed.get(own))
-            .is_some_and(|(copies, listed)| copies.revision >= *listed && !copies.is_gone())
+            .is_some_and(|(copies, (listed, at))| {
+                // A new home forwards old messages again, under its own revision.
+                copies.revision >= *listed && copies.sent + secs(1) >= *at && !copies.is_gone()
+            })
     }
 }
 
@@ -161,7 +178,13 @@ impl Invariant for ExactlyOnce {
         let is_first = last.is_none();
         let last = last.unwrap_or(0);
         let is_lost = |missing| {
-            if is_new || is_first {
+            if self
+                .messages
+                .get(&((*sender).clone(), missing))
+                .is_some_and(|copies| copies.is_cut_off(context))
+            {
+                false
+            } else if is_new || is_first {
                 self.is_owed(own, sender, missing)
             } else {
                 !self.is_excused(own, sender, missing)
