@@ -15,6 +15,9 @@
 //! previous home may proxy packets for the new home. These count as packets of the new home.
 //! Second, a previous home may be the standby, which takes the client back without a new ICE session.
 //! A standby's first nomination in an ICE session also makes it the home.
+//!
+//! A home that is cut off from other nodes cannot know of that nomination. It may send until its
+//! client restarts ICE, or stops sending to it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -37,6 +40,9 @@ const INDEX_JUMP: u64 = 1 << 12;
 /// A DTLS sequence number jump of at least this size indicates a takeover. This threshold is half
 /// of the 2^24 numbers that a new home skips.
 const RECORD_JUMP: u64 = 1 << 23;
+
+/// Seconds for which a node without a lease sends after a client's last packet, with a margin.
+const FENCE_SECONDS: f64 = 3.1;
 
 /// Packet counts and takeover safety violations found in a packet capture.
 #[derive(Clone, Default, Debug, Serialize)]
@@ -127,6 +133,10 @@ pub(crate) struct WireChecker {
     answered: HashMap<(Ipv4Addr, String), Vec<MacAddress>>,
     /// The nodes that have sent a nomination, each with the ICE session.
     nominators: HashSet<(MacAddress, String)>,
+    /// The clients that a standby has nominated, and that have begun no ICE session since.
+    unresumed: HashSet<Ipv4Addr>,
+    /// When each client address last sent to each node address, in seconds.
+    last_sent: HashMap<(SocketAddrV4, SocketAddrV4), f64>,
     /// The client address that was last answered in each ICE session.
     session_addresses: HashMap<String, SocketAddrV4>,
     homes: HashMap<Ipv4Addr, (Home, Vec<MacAddress>)>,
@@ -170,6 +180,8 @@ impl WireChecker {
             answered: HashMap::new(),
             homes: HashMap::new(),
             nominators: HashSet::new(),
+            unresumed: HashSet::new(),
+            last_sent: HashMap::new(),
             session_addresses: HashMap::new(),
             sent: HashMap::new(),
             records: HashMap::new(),
@@ -188,6 +200,10 @@ impl WireChecker {
     pub(crate) fn handle(&mut self, datagram: &Datagram) {
         self.datagrams += 1;
         let down = (self.is_node)(*datagram.from.ip());
+        if !down {
+            self.last_sent
+                .insert((datagram.from, datagram.to), datagram.at);
+        }
         match (datagram.classify(), down) {
             (PacketKind::BindingRequest(check), false) => self.check(datagram, check),
             (PacketKind::BindingRequest(_), true) => self.nomination(datagram),
@@ -229,6 +245,7 @@ impl WireChecker {
             .and_then(|address| self.generations.get(address))
             .copied();
         if self.nominators.insert((datagram.mac, session)) && self.takes_over(datagram) {
+            self.unresumed.insert(*datagram.to.ip());
             self.proxies.remove(&(datagram.mac, *datagram.to.ip()));
             // Behind a NAT, the standby uses the session's keys towards another port.
             self.generations
@@ -246,6 +263,9 @@ impl WireChecker {
         let key = (datagram.to, datagram.from);
         let named = (*datagram.to.ip(), session.clone());
         let nodes = self.answered.entry(named).or_default();
+        if nodes.is_empty() {
+            self.unresumed.remove(datagram.to.ip());
+        }
         if !nodes.contains(&datagram.mac) {
             nodes.push(datagram.mac);
         }
@@ -540,7 +560,13 @@ impl WireChecker {
                 return;
             }
             if earlier.contains(&datagram.mac) && !self.has_returned(datagram, home.since) {
-                self.report_stale_home(datagram);
+                let is_contacted = self
+                    .last_sent
+                    .get(&(datagram.to, datagram.from))
+                    .is_some_and(|at| datagram.at < at + FENCE_SECONDS);
+                if !is_contacted || !self.unresumed.contains(&client) {
+                    self.report_stale_home(datagram);
+                }
                 return;
             }
         }

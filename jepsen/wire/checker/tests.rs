@@ -402,10 +402,14 @@ fn standby_becomes_the_home_by_its_nomination_and_shares_the_keys() {
         vec![datagram(1.0, 2, 6000, true, nomination)],
         media(1, 5000, 7, 100..101),
         media(2, 6000, 7, 99..110),
+        // The previous home must stop when its client is silent, or has resumed.
+        vec![datagram(4.0, 1, 5000, true, rtp(7, 200, &[0; 4]))],
+        connect(2, 6001, "b:yy", None),
+        media(1, 5000, 7, 201..202),
     ]
     .concat());
     assert_eq!(
         (found.moves, found.index_reused, found.older_after_newer),
-        (1, 2, 1)
+        (1, 2, 2)
     );
 }
