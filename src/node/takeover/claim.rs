@@ -179,6 +179,10 @@ impl Takeover {
         };
 
         transports.logs = ClaimReply::receive_logs(claimant.replies());
+        if mode == Mode::Proxied {
+            self.hub
+                .with_rooms(|rooms, _| rooms.expect_sender(room, sid, claimed.acknowledged));
+        }
         self.history.adopted(sid, *epoch, mode);
         info!(
             epoch = epoch.0,

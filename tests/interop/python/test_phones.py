@@ -152,7 +152,8 @@ def test_rolling_restart():
 def test_callers_on_tcp_or_turn(fault, transport):
     # These callers have no path to a standby. After a freeze, they wait for an ICE failure or a ping timeout.
     seconds = 25 if fault == SIGSTOP else 8
-    pause_limits = limits(media=seconds, data=seconds + 5, attributes=seconds)
+    # Pion doubles its SCTP timeout without a useful limit. After 15 s, it retransmits next at 31 s.
+    pause_limits = limits(media=seconds, data=35 if fault == SIGSTOP else 13, attributes=seconds)
     if transport == "tcp":
         # The Go SDK has no option that restricts it to TCP.
         run(fault_at_home(fault), [*STAND_INS, "rn"], pause_limits, transport=transport)
@@ -170,6 +171,8 @@ def test_callers_with_a_frozen_socket_receive_a_new_track():
 
         # The Go SDK's messages may pause until it resumes, and RPC responses are messages too.
         call.parties["go"].limits.update(data_up=seconds, rpc=seconds)
+        # Android resumes only when ICE fails, and libwebrtc stops sending 10 s before that.
+        call.parties["android"].limits.update(audio_up=12, data_up=15, rpc=15)
         await call.resume_callers()
         call.inject(SIGSTOP, HOME)
         await until(lambda: any(caller.since(call.start + 2, "audio_up") for caller in call.callers), 20, "the agent has a new home")

@@ -395,6 +395,18 @@ impl Rooms {
         self.end_replays_after_moved_sessions(name, own_ends);
     }
 
+    /// Starts the wait that a moved sender's next message would cause. `last` is its previous home's last number.
+    /// SDKs pause after a resume, so the wait then delays nothing.
+    pub fn expect_sender(&mut self, name: &RoomName, sender: &ParticipantSid, last: u32) {
+        let dispatched = self
+            .rooms
+            .get(name)
+            .and_then(|local| local.dispatched.get(sender));
+        if dispatched.copied().unwrap_or_default() < last {
+            self.await_previous_homes(name, self.node, sender, last.saturating_add(1));
+        }
+    }
+
     /// Handles a replay request: sends the missing messages, then the end marker.
     pub(super) fn handle_replay_request(
         &mut self,

@@ -89,7 +89,10 @@ func (c *caller) publish(local *lksdk.LocalParticipant) {
 	})
 	go every(200*time.Millisecond, func(count string) {
 		toAgent := lksdk.WithDataPublishDestination([]string{"agent"})
-		_ = local.PublishDataPacket(lksdk.UserData([]byte(count)), lksdk.WithDataPublishReliable(true), toAgent)
+		// The SDK refuses a message after 5 s without a connection.
+		for local.PublishDataPacket(lksdk.UserData([]byte(count)), lksdk.WithDataPublishReliable(true), toAgent) != nil {
+			time.Sleep(100 * time.Millisecond)
+		}
 	})
 	go every(500*time.Millisecond, func(count string) { local.SetAttributes(map[string]string{"count": count}) })
 }
