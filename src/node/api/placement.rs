@@ -122,6 +122,7 @@ impl Shared {
         body: Bytes,
     ) -> Option<Response> {
         self.confirm_room(connect).await;
+        let required_home = self.sessions.await_standby(connect).await;
         let fullness = self.fullness(connect);
         // Only the node with the session can take a reattached socket.
         let is_last_hop = |forwarded: &Forwarded| {
@@ -156,7 +157,11 @@ impl Shared {
             connect.claims.viewer.is_none() && !request.uri.path().ends_with("/validate");
         let up_to = self.config.services.colocate_up_to * u32::from(colocates);
         let is_reachable = |node| !self.mesh.is_unreachable(node);
-        let nodes = candidates(&self.group.state(), arrival, up_to, is_reachable);
+        let mut nodes = candidates(&self.group.state(), arrival, up_to, is_reachable);
+        if let Some(home) = required_home {
+            nodes.retain(|node| *node != home);
+            nodes.insert(0, home);
+        }
         for node in nodes.iter().copied() {
             if node == self.node {
                 fullness?;

@@ -341,7 +341,7 @@ async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError
         return Ok(admit_reattached(shared, connect, &room, &identity).await);
     }
     shared.sessions.await_other_regions(&connect).await;
-    shared.sessions.await_standby(&connect).await;
+
     // Reject a resume with a revoked token. Otherwise it could hijack a session that the same
     // identity opened with a newer token.
     if connect

@@ -11,6 +11,7 @@ use flotilla_media::event::Urgency;
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
+use flotilla_model::cluster::NodeState;
 use flotilla_model::id::{Epoch, Identity, NodeId, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
 
@@ -77,13 +78,12 @@ impl Sessions {
 
     /// Delays the resume of a client that needs stable SSRCs, until its home responds or the log has
     /// moved it. Only a move by the log lets the standby continue its streams.
-    pub async fn await_standby(&self, connect: &Connect) {
-        let Some(me) = self
+    ///
+    /// Returns the home, if that should serve the client. A standby has no path to proxy right after its restore.
+    pub async fn await_standby(&self, connect: &Connect) -> Option<NodeId> {
+        let me = self
             .find_here(connect)
-            .filter(|me| quirks(&me.client, "", me.permission.recorder).needs_stable_ssrcs)
-        else {
-            return;
-        };
+            .filter(|me| quirks(&me.client, "", me.permission.recorder).needs_stable_ssrcs)?;
         let arrived = Instant::now();
         wait_until(READ_TIMEOUT, || {
             self.hub.mesh().is_alive(me.home, arrived.elapsed())
@@ -92,6 +92,9 @@ impl Sessions {
                     .is_none_or(|current| current.epoch != me.epoch)
         })
         .await;
+        let home = self.find_here(connect)?.home;
+        let is_serving = self.group.state().nodes.get(&home)?.state == NodeState::Serving;
+        (is_serving && !self.hub.mesh().is_unreachable(home)).then_some(home)
     }
 
     fn has_lost_its_home(&self, participant: &Participant) -> bool {
