@@ -9,7 +9,11 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr;
 
-use mimalloc::MiMalloc;
+#[cfg(target_os = "linux")]
+use mimalloc::MiMalloc as SmallBlocks;
+// Other systems are for development, and mimalloc would need their headers.
+#[cfg(not(target_os = "linux"))]
+use std::alloc::System as SmallBlocks;
 
 /// Minimum size of an allocation that uses `mmap`, in bytes. With a lower value, large Raft log
 /// entries and Raft snapshot chunks would cost extra system calls and page faults.
@@ -42,27 +46,27 @@ unsafe impl GlobalAlloc for Allocator {
         if is_mapped(layout.size(), layout.align()) {
             return map(layout.size());
         }
-        unsafe { MiMalloc.alloc(layout) }
+        unsafe { SmallBlocks.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         if is_mapped(layout.size(), layout.align()) {
             return map(layout.size());
         }
-        unsafe { MiMalloc.alloc_zeroed(layout) }
+        unsafe { SmallBlocks.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         if is_mapped(layout.size(), layout.align()) {
             unsafe { libc::munmap(block.cast(), layout.size()) };
         } else {
-            unsafe { MiMalloc.dealloc(block, layout) };
+            unsafe { SmallBlocks.dealloc(block, layout) };
         }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         if !is_mapped(layout.size().max(size), layout.align()) {
-            return unsafe { MiMalloc.realloc(block, layout, size) };
+            return unsafe { SmallBlocks.realloc(block, layout, size) };
         }
         // SAFETY: the caller guarantees that `size` forms a valid layout. The copied length fits
         // both blocks.

@@ -30,7 +30,13 @@ mod token;
 
 /// A LiveKit-compatible SFU cluster.
 #[derive(Parser)]
-#[command(name = "flotilla", version, about, propagate_version = true)]
+#[command(
+    name = "flotilla",
+    version,
+    about,
+    propagate_version = true,
+    args_override_self = true
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -39,7 +45,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run one development node for this machine, with key `devkey` and secret `secret`.
-    Dev(dev::DevArgs),
+    Dev(ConfigArgs),
     /// Run a local three-node cluster with a demo page.
     Demo(demo::DemoArgs),
     /// Run a node of a cluster.
@@ -119,12 +125,12 @@ struct ConfigArgs {
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Address that HTTP and media listen on; may be repeated.
-    #[arg(long, value_name = "IP")]
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
     bind: Vec<String>,
     /// HTTP port.
     #[arg(long)]
     port: Option<u16>,
-    /// First UDP port for media.
+    /// UDP port for media.
     #[arg(long, value_name = "PORT", env = "UDP_PORT")]
     udp_port: Option<String>,
     /// Address offered to clients for media.
@@ -155,7 +161,7 @@ impl ConfigArgs {
             .iter()
             .map(|(key, value)| (key.as_str(), value.clone()))
             .collect();
-        if let Some(keys) = &self.keys {
+        if let Some(keys) = self.keys.as_ref().filter(|keys| !keys.is_empty()) {
             let keys = serde_norway::from_str(keys).context("--keys")?;
             given.push(("keys", keys));
         }
@@ -195,6 +201,13 @@ impl ConfigArgs {
                 given.push((key, text(&given_text)));
             }
         }
+        // Compose passes an unset variable as an empty one.
+        let flags = given.split_off(self.set.len());
+        given.extend(
+            flags
+                .into_iter()
+                .filter(|(_, value)| value.as_str() != Some("")),
+        );
         Ok(given)
     }
 
@@ -221,6 +234,9 @@ impl ConfigArgs {
             }
         }
         flotilla_node::run::assign_node_id(&mut config);
+        if config.is_single {
+            livekit::ignore_unusable(&mut config);
+        }
         Ok(config)
     }
 }
@@ -235,16 +251,8 @@ fn setting(key: &'static str, value: impl ToString) -> (&'static str, Value) {
 /// # Errors
 /// Returns the subcommand's error, worded for the operator.
 pub(crate) fn run() -> anyhow::Result<()> {
-    let has_config = ["LIVEKIT_CONFIG", "LIVEKIT_KEYS"]
-        .iter()
-        .any(|name| std::env::var_os(name).is_some());
-    match Cli::parse_from(livekit::translate(
-        std::env::args_os().collect(),
-        has_config,
-    ))
-    .command
-    {
-        Command::Dev(args) => dev::run(args),
+    match Cli::parse_from(livekit::arguments()).command {
+        Command::Dev(args) => dev::run(&args),
         Command::Demo(args) => demo::run(args),
         Command::Start(args) => start(args.load(&[])?, BootstrapMode::Never, &args),
         Command::Single(args) => livekit::single(&args),

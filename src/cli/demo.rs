@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
-use crate::commands::dev::{DEV_KEY, DEV_SECRET, TemporaryFolder};
+use crate::commands::dev::{DEV_KEY, DEV_SECRET};
 use crate::commands::{print, runtime};
 
 /// Number of nodes in a single-region demo.
@@ -80,12 +80,12 @@ struct Member {
 
 async fn supervise(args: DemoArgs) -> anyhow::Result<()> {
     let temporary = match &args.data_dir {
-        None => Some(TemporaryFolder::create()?),
+        None => Some(tempfile::TempDir::with_prefix("flotilla-")?),
         Some(_) => None,
     };
     let folder = match (&args.data_dir, &temporary) {
         (Some(folder), _) => folder.clone(),
-        (None, Some(temporary)) => temporary.path.clone(),
+        (None, Some(temporary)) => temporary.path().to_owned(),
         (None, None) => bail!("no folder for the nodes' data"),
     };
     std::fs::create_dir_all(&folder)

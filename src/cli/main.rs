@@ -13,6 +13,9 @@ use allocator::{Allocator, use_small_pages};
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
+/// The exit status with which systemd's unit does not start the node again (sysexits.h).
+const EX_CONFIG: u8 = 78;
+
 fn main() -> ExitCode {
     use_small_pages();
     match commands::run() {
@@ -22,6 +25,11 @@ fn main() -> ExitCode {
                 return ExitCode::from(*status);
             }
             report(&error);
+            if error.is::<flotilla_config::ConfigError>()
+                && std::env::var_os("NOTIFY_SOCKET").is_some()
+            {
+                return ExitCode::from(EX_CONFIG);
+            }
             ExitCode::FAILURE
         }
     }

@@ -11,9 +11,8 @@ use serde_norway::Value;
 use super::file::{Demo, Tls};
 use super::{ApiKey, Config, ConfigError, Secret, TlsFiles, read};
 
-/// Minimum length of API secrets outside development mode. LiveKit's examples use secrets this
-/// short.
-const API_SECRET_MIN: usize = 6;
+/// Minimum length of API secrets in a cluster. LiveKit's examples use secrets this short.
+pub(crate) const API_SECRET_MIN: usize = 6;
 /// Minimum length of API secrets on a node with a public address. Any token holder could
 /// brute-force a short secret offline.
 const PUBLIC_API_SECRET_MIN: usize = 16;
@@ -29,10 +28,7 @@ pub const DEV_SECRET: &str = "secret";
 
 /// Configuration keys that enable authentication or TLS. An empty value would silently disable that
 /// protection.
-const SECURITY_KEYS: &[&str] = &[
-    "key_file",
-    "prometheus.username",
-    "prometheus.password",
+pub(crate) const SECURITY_KEYS: &[&str] = &[
     "tls.cert_file",
     "tls.key_file",
     "cluster.secret",
@@ -65,14 +61,11 @@ pub(crate) fn check_not_empty(root: &Value) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Refuses API secrets that are too short, except in development mode.
-pub(crate) fn check_api_keys(keys: &[ApiKey], development: bool) -> Result<(), ConfigError> {
-    if development {
-        return Ok(());
-    }
+/// Refuses API secrets that are examples, or shorter than `length_min`.
+pub(crate) fn check_api_keys(keys: &[ApiKey], length_min: usize) -> Result<(), ConfigError> {
     keys.iter()
         .try_for_each(|key| check_not_example("keys", &key.secret))?;
-    check_length(keys, API_SECRET_MIN)
+    check_length(keys, length_min)
 }
 
 /// Refuses the secrets that documentation shows, because everyone knows them.
@@ -90,7 +83,7 @@ fn check_not_example(path: &str, secret: &str) -> Result<(), ConfigError> {
 }
 
 impl Config {
-    /// Refuses short API secrets on a node with a public address. Development mode and the demo are
+    /// Refuses weak API secrets on a node with a public address. Development mode and the demo are
     /// exempt.
     ///
     /// # Errors
@@ -99,7 +92,15 @@ impl Config {
         if self.development || self.demo || addresses.iter().all(is_private) {
             return Ok(());
         }
-        check_length(&self.keys, PUBLIC_API_SECRET_MIN)
+        self.check_secrets()
+    }
+
+    /// Checks that no API secret can be guessed.
+    ///
+    /// # Errors
+    /// A secret is short, or an example.
+    pub fn check_secrets(&self) -> Result<(), ConfigError> {
+        check_api_keys(&self.keys, PUBLIC_API_SECRET_MIN)
     }
 }
 

@@ -1,10 +1,9 @@
 //! The bus for LiveKit's workers: LiveKit's `redis` section, or `worker_bus` for the one that the nodes serve.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use serde::{Deserialize, Deserializer};
-use serde_norway::Value;
+use serde::Deserialize;
 
 use super::{ConfigError, Secret, access, address};
 
@@ -32,6 +31,8 @@ pub struct RedisConfig {
     pub addresses: Vec<String>,
     /// What the addresses lead to.
     pub topology: RedisTopology,
+    /// The database's number. It tells LiveKit installations on one server apart.
+    pub db: u32,
     /// The login for the server.
     pub login: RedisLogin,
     /// TLS for the server and the sentinels.
@@ -66,16 +67,12 @@ pub struct RedisTls {
     /// Whether to accept any certificate.
     pub insecure: bool,
     /// The name in the server's certificate, if it is not the address's host.
-    #[serde(deserialize_with = "text")]
     pub server_name: String,
     /// A PEM file with the authorities to trust instead of the system's.
-    #[serde(deserialize_with = "text")]
     pub ca_cert_file: String,
     /// A PEM file with the node's certificate chain.
-    #[serde(deserialize_with = "text")]
     pub client_cert_file: String,
     /// A PEM file with that certificate's key.
-    #[serde(deserialize_with = "text")]
     pub client_key_file: String,
 }
 
@@ -89,41 +86,26 @@ pub(crate) struct BusFile {
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct RedisSection {
-    #[serde(deserialize_with = "text")]
     address: String,
-    #[serde(deserialize_with = "text")]
     username: String,
-    #[serde(deserialize_with = "text")]
     password: String,
-    #[serde(deserialize_with = "text")]
     sentinel_master_name: String,
-    #[serde(deserialize_with = "text")]
     sentinel_username: String,
-    #[serde(deserialize_with = "text")]
     sentinel_password: String,
 
     sentinel_addresses: Option<Vec<String>>,
     cluster_addresses: Option<Vec<String>>,
     use_tls: bool,
+    db: u32,
     tls: Option<RedisTls>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
 struct EmbeddedSection {
-    #[serde(deserialize_with = "text")]
     bind: String,
-    #[serde(deserialize_with = "text")]
     password: String,
     password_file: Option<PathBuf>,
-}
-
-/// Reads text that YAML or the environment may have given as a number or as null.
-fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    match Value::deserialize(deserializer)? {
-        Value::Null => Ok(String::new()),
-        value => super::text(&value).ok_or_else(|| serde::de::Error::custom("must be text")),
-    }
 }
 
 impl BusConfig {
@@ -161,22 +143,6 @@ impl BusConfig {
             Self::Embedded { bind, .. } => Some(*bind),
             Self::Redis(_) => None,
         }
-    }
-
-    /// Returns a Redis server on another host, through which LiveKit's nodes would find each other.
-    #[must_use]
-    pub fn remote_redis(&self) -> Option<&str> {
-        let Self::Redis(redis) = self else {
-            return None;
-        };
-        let is_local = |host: &str| {
-            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-        };
-        redis
-            .addresses
-            .iter()
-            .map(String::as_str)
-            .find(|address| RedisConfig::split(address).is_some_and(|(host, _)| !is_local(host)))
     }
 }
 
@@ -231,6 +197,7 @@ impl RedisConfig {
         Ok(Some(Self {
             addresses,
             topology,
+            db: section.db,
             login: login(section.username, section.password),
             tls,
         }))

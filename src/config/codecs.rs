@@ -50,7 +50,7 @@ pub(crate) fn enabled(file: CodecsFile, ignored: &mut Vec<Ignored>) -> Option<Ve
     }
     ignored.extend(skipped.iter().map(|codec| Ignored {
         path: format!("room.enabled_codecs[{}]", codec.mime),
-        because: "this version does not forward the codec, so clients use another one",
+        because: "this version does not forward the codec, so clients use another one".to_owned(),
     }));
     Some(enabled)
 }

@@ -66,6 +66,7 @@ pub struct TurnConfig {
     /// Whether a proxy terminates TLS in front of `tls_port`.
     pub external_tls: bool,
     /// Listen addresses. If empty, TURN uses the media addresses.
+    #[serde(deserialize_with = "crate::value::bind_addresses")]
     pub bind_addresses: Vec<IpAddr>,
     ttl_seconds: u32,
     per_user_relay_allocation_limit: Option<i32>,
@@ -405,13 +406,23 @@ impl ExternalServer {
         )?;
         let (scheme, transport) = match &*self.protocol {
             "udp" => ("turn", "udp"),
-            "tcp" | "" => ("turn", "tcp"),
             "tls" => ("turns", "tcp"),
-            _ => return Err(ConfigError::value(PATH, "protocol must be udp, tcp or tls")),
+            // LiveKit reads any other word as TCP too.
+            _ => ("turn", "tcp"),
         };
         let secret = self.secret.filter(|secret| !secret.is_empty());
-        let login = match access::secret(PATH, 1, secret, self.secret_file.as_deref())? {
-            Some(secret) => Login::SharedSecret(secret.0, seconds_or(self.ttl, EXTERNAL_TTL_S)),
+        let secret = match (secret, self.secret_file) {
+            (None, Some(file)) => Some(crate::read(&file)?),
+            (secret, _) => secret,
+        };
+        let login = match secret
+            .as_deref()
+            .map(str::trim)
+            .filter(|secret| !secret.is_empty())
+        {
+            Some(secret) => {
+                Login::SharedSecret(secret.to_owned(), seconds_or(self.ttl, EXTERNAL_TTL_S))
+            }
             None => {
                 // Browsers reject an ICE server list that has a TURN server without credentials.
                 require(

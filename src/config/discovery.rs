@@ -38,26 +38,6 @@ mod tests {
     }
 
     #[test]
-    fn only_a_redis_server_on_another_host_implies_several_nodes() {
-        for (redis, remote) in [
-            ("{}", None),
-            ("{ address: 'localhost:6379' }", None),
-            ("{ address: '[::1]:6379' }", None),
-            ("{ address: 'redis:6379' }", Some("redis:6379")),
-            (
-                "{ sentinel_master_name: m, sentinel_addresses: ['10.0.0.1:26379'] }",
-                Some("10.0.0.1:26379"),
-            ),
-        ] {
-            let config = load(&format!("redis: {redis}")).expect("is valid");
-            assert_eq!(
-                config.bus.as_ref().and_then(crate::BusConfig::remote_redis),
-                remote
-            );
-        }
-    }
-
-    #[test]
     fn bootstrap_expect_needs_enough_seeds() {
         let cluster = |text| load(&format!("cluster: {{ bootstrap_expect: 3, {text} }}"));
         assert!(cluster("seeds: ['all:7890']").is_ok());

@@ -12,7 +12,8 @@ use crate::{LimitConfig, RoomConfig};
 #[serde(default)]
 pub(crate) struct File {
     pub(crate) port: Option<u16>,
-    pub(crate) bind_addresses: Vec<String>,
+    #[serde(deserialize_with = "value::bind_addresses")]
+    pub(crate) bind_addresses: Vec<IpAddr>,
     pub(crate) shared_port: Option<u16>,
     pub(crate) keys: serde_norway::Mapping,
     pub(crate) key_file: Option<PathBuf>,

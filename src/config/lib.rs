@@ -7,7 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use serde_norway::Value;
 use thiserror::Error;
 
@@ -26,8 +25,10 @@ mod region;
 mod room;
 mod services;
 mod shards;
+mod single;
 pub mod strict;
 mod value;
+mod yaml;
 
 pub use addresses::{AddressConfig, ExternalIp};
 pub use bus::{BusConfig, RedisConfig, RedisLogin, RedisTls, RedisTopology};
@@ -47,6 +48,20 @@ use flotilla_net::interfaces::wildcard;
 
 /// Default of `rtc.tcp_port`, as in LiveKit.
 pub const ICE_TCP_PORT: u16 = 7881;
+
+/// The environment variable with the folder in which a relative `cluster.data_dir` starts. The image sets it to its volume.
+pub const HOME_VARIABLE: &str = "FLOTILLA_HOME";
+
+/// Whether a node's state outlasts its process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Persistence {
+    /// The node does not start without its data directory.
+    Required,
+    /// The state is temporary if the data directory cannot be created.
+    IfWritable,
+    /// The state is temporary.
+    Never,
+}
 
 /// Why a configuration cannot be used.
 #[derive(Debug, Error)]
@@ -150,6 +165,10 @@ pub struct Config {
     pub regions: RegionConfig,
     /// Directory for the Raft log, snapshots and the cluster certificate.
     pub data_dir: PathBuf,
+    /// Whether the state must be in `data_dir`.
+    pub persistence: Persistence,
+    /// Whether the configuration has neither a cluster secret nor seeds, as one of LiveKit's.
+    pub is_single: bool,
     /// HTTP port.
     pub port: u16,
     /// Listen addresses for HTTP and media.
@@ -158,6 +177,8 @@ pub struct Config {
     pub shared_port: Option<u16>,
     /// API keys. The first one signs refreshed tokens.
     pub keys: Vec<ApiKey>,
+    /// The file that has some or all of `keys`.
+    pub key_file: Option<PathBuf>,
     /// Whether development mode is on. It enables debug logs and loopback media addresses, and
     /// allows short API secrets.
     pub development: bool,
@@ -267,7 +288,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Loads the configuration from `path` or `body`, then applies the environment and `overrides`.
+    /// Loads a cluster node's configuration from `body` or else `path`, then applies the environment and `overrides`.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -277,10 +298,11 @@ impl Config {
         overrides: &[(&str, Value)],
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigError> {
-        Self::load_with_defaults(&[], path, body, overrides, environment)
+        let (root, ignored) = Self::merge(&[], path, body, overrides, environment)?;
+        Self::from_tree(&root, ignored, false)
     }
 
-    /// Like [`Self::load`], with `defaults` for keys that no other source sets.
+    /// Like [`Self::load`], with `defaults` for keys that no other source sets. It also recognises a single node.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -291,12 +313,31 @@ impl Config {
         overrides: &[(&str, Value)],
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigError> {
-        let mut root = match (path, body) {
-            (Some(path), _) => {
-                let text = read(path)?;
-                parse_yaml(&path.display().to_string(), &text)?
-            }
-            (None, Some(body)) => parse_yaml("the configuration given as text", body)?,
+        let (mut root, ignored) = Self::merge(defaults, path, body, overrides, &environment)?;
+        if let Some(Value::String(path)) = root.get_mut("key_file") {
+            *path = value::expand_path(path, &environment);
+        }
+        let mut config = if single::is_single(&root) {
+            single::load(root, ignored)?
+        } else {
+            Self::from_tree(&root, ignored, false)?
+        };
+        if let Some(home) = environment(HOME_VARIABLE) {
+            config.data_dir = Path::new(&home).join(config.data_dir);
+        }
+        Ok(config)
+    }
+
+    fn merge(
+        defaults: &[(&str, Value)],
+        path: Option<&Path>,
+        body: Option<&str>,
+        overrides: &[(&str, Value)],
+        environment: impl Fn(&str) -> Option<String>,
+    ) -> Result<(Value, Vec<strict::Ignored>), ConfigError> {
+        let mut root = match (path, body.filter(|body| !body.is_empty())) {
+            (_, Some(body)) => yaml::parse("the configuration given as text", body)?,
+            (Some(path), None) => yaml::parse(&path.display().to_string(), &read(path)?)?,
             (None, None) => Value::Mapping(serde_norway::Mapping::new()),
         };
         let is_strict = environment(strict::LENIENT).as_deref() != Some("true");
@@ -304,9 +345,8 @@ impl Config {
         // section.
         strict::check(&root, is_strict)?;
         strict::overlay(&mut root, &environment);
-        if let Some(text) = environment("LIVEKIT_KEYS") {
-            let keys = parse_yaml("LIVEKIT_KEYS", &text)?;
-            strict::set(&mut root, "keys", keys);
+        if let Some(text) = environment("LIVEKIT_KEYS").filter(|text| !text.is_empty()) {
+            strict::set(&mut root, "keys", yaml::parse("LIVEKIT_KEYS", &text)?);
         }
         for (path, value) in overrides {
             strict::set(&mut root, path, value.clone());
@@ -315,24 +355,27 @@ impl Config {
             strict::set_default(&mut root, path, value.clone());
         }
         let ignored = strict::check(&root, is_strict)?;
-        Self::from_tree(root, ignored)
+        Ok((root, ignored))
     }
 
-    fn from_tree(root: Value, mut ignored: Vec<strict::Ignored>) -> Result<Self, ConfigError> {
-        access::check_not_empty(&root)?;
-        let NodeFile { limit, room } = deserialize_tree(root.clone())?;
+    fn from_tree(
+        root: &Value,
+        mut ignored: Vec<strict::Ignored>,
+        is_single: bool,
+    ) -> Result<Self, ConfigError> {
+        access::check_not_empty(root)?;
+        let NodeFile { limit, room } = yaml::deserialize(root)?;
         limit.check()?;
-        let connectivity = Connectivity::new(deserialize_tree(root.clone())?)?;
-        let enabled_codecs = codecs::enabled(deserialize_tree(root.clone())?, &mut ignored);
-        let file: File = deserialize_tree(root.clone())?;
-        let (addresses, udp) =
-            AddressConfig::new(deserialize_tree(root.clone())?, file.development)?;
-        let bus = BusConfig::new(deserialize_tree(root.clone())?)?;
+        let connectivity = Connectivity::new(yaml::deserialize(root)?)?;
+        let enabled_codecs = codecs::enabled(yaml::deserialize(root)?, &mut ignored);
+        let file: File = yaml::deserialize(root)?;
+        let (addresses, udp) = AddressConfig::new(yaml::deserialize(root)?, file.development)?;
+        let bus = BusConfig::new(yaml::deserialize(root)?)?;
 
-        let services = deserialize_tree(root)?;
+        let services = yaml::deserialize(root)?;
         let mut keys = parse_keys(&file.keys)?;
         if let Some(path) = &file.key_file {
-            let tree = parse_yaml(&path.display().to_string(), &read(path)?)?;
+            let tree = yaml::parse(&path.display().to_string(), &read(path)?)?;
             let Value::Mapping(map) = tree else {
                 return Err(ConfigError::value(
                     "key_file",
@@ -366,22 +409,21 @@ impl Config {
                 "must not be less than signal.ping_interval, and neither may be 0",
             ));
         }
-        let mut bind_addresses: Vec<IpAddr> = file
-            .bind_addresses
-            .iter()
-            .filter(|text| !text.is_empty())
-            .map(|text| {
-                text.parse().map_err(|_| {
-                    ConfigError::value("bind_addresses", format!("`{text}` is not an IP address"))
-                })
-            })
-            .collect::<Result<_, _>>()?;
+        let mut bind_addresses = file.bind_addresses;
         connectivity::collapse_wildcard(&mut bind_addresses);
 
-        access::check_api_keys(&keys, file.development)?;
+        if !file.development && !is_single {
+            access::check_api_keys(&keys, access::API_SECRET_MIN)?;
+        }
         access::check_demo(&file.demo)?;
         let prometheus_auth =
             access::metrics_credentials(file.prometheus.username, file.prometheus.password)?;
+        if prometheus_auth.is_none() && root["prometheus"].get("password").is_some() {
+            ignored.push(strict::Ignored::new(
+                "prometheus.password",
+                "it is empty, so the metrics need no authentication",
+            ));
+        }
         let region = file
             .cluster
             .region
@@ -403,6 +445,13 @@ impl Config {
             )?
             .with_backups(&region, file.cluster.backup_regions)?,
             region,
+            is_single,
+            key_file: file.key_file,
+            persistence: if is_single && file.cluster.data_dir.is_none() {
+                Persistence::IfWritable
+            } else {
+                Persistence::Required
+            },
             data_dir: file
                 .cluster
                 .data_dir
@@ -426,7 +475,10 @@ impl Config {
                 .or(file.log_level)
                 .unwrap_or_else(|| if file.development { "debug" } else { "info" }.into()),
             log_json: file.logging.json,
-            prometheus_port: file.prometheus.port.or(file.prometheus_port),
+            prometheus_port: [file.prometheus.port, file.prometheus_port]
+                .into_iter()
+                .flatten()
+                .find(|port| *port != 0),
             prometheus_auth,
             shards,
             read_interval: shards::read_interval(file.rtc.read_interval)?,
@@ -536,28 +588,10 @@ impl Config {
     }
 }
 
-/// Deserializes the YAML tree. An error names the offending key.
-fn deserialize_tree<T: DeserializeOwned + Default>(root: Value) -> Result<T, ConfigError> {
-    if root.is_null() {
-        return Ok(T::default());
-    }
-    serde_path_to_error::deserialize(root).map_err(|error| {
-        let reason = value::requirement(error.inner().to_string());
-        ConfigError::value(&error.path().to_string(), reason)
-    })
-}
-
 fn read(path: &Path) -> Result<String, ConfigError> {
     std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
-    })
-}
-
-fn parse_yaml(origin: &str, text: &str) -> Result<Value, ConfigError> {
-    serde_norway::from_str(text).map_err(|error| ConfigError::Yaml {
-        origin: origin.to_owned(),
-        reason: error.to_string(),
     })
 }
 
@@ -579,6 +613,7 @@ fn text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
+        Value::Bool(value) => Some(value.to_string()),
         _ => None,
     }
 }

@@ -12,7 +12,17 @@ pub struct Ignored {
     /// Dotted path of the key.
     pub path: String,
     /// Why the key is ignored.
-    pub because: &'static str,
+    pub because: String,
+}
+
+impl Ignored {
+    /// Pairs a key with the reason.
+    pub fn new(path: impl Into<String>, because: &str) -> Self {
+        Self {
+            path: path.into(),
+            because: because.to_owned(),
+        }
+    }
 }
 
 /// The keys of a feature that no longer exists.
@@ -61,7 +71,7 @@ fn walk(
             return Err(ConfigError::value(&path, REMOVED_BECAUSE));
         }
         if let Some((_, because)) = keys::ignored().find(|(known, _)| *known == path) {
-            ignored.push(Ignored { because, path });
+            ignored.push(Ignored::new(path, because));
         } else if keys::all().any(|key| key.path == path) {
             // The key is known. Deserialization checks its type later.
         } else if is_section(&path) {
@@ -76,10 +86,7 @@ fn walk(
                 }
             }
         } else if !is_strict {
-            ignored.push(Ignored {
-                path,
-                because: "not a known key",
-            });
+            ignored.push(Ignored::new(path, "not a known key"));
         } else {
             return Err(ConfigError::UnknownKey {
                 nearest: nearest(&path),
@@ -128,7 +135,7 @@ pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
         ("LIVEKIT_TURN_CERT", "turn.cert_file"),
         ("LIVEKIT_TURN_KEY", "turn.key_file"),
     ] {
-        if let Some(text) = lookup(name) {
+        if let Some(text) = lookup(name).filter(|text| !text.is_empty()) {
             set(root, path, Value::String(text));
         }
     }
@@ -143,28 +150,40 @@ pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
             // Kubernetes sets `FLOTILLA_PORT=tcp://…` beside a Service named `flotilla`.
             let is_link =
                 |text: &String| ["tcp://", "udp://"].iter().any(|one| text.starts_with(one));
-            if let Some(text) = lookup(&name).filter(|text| !is_link(text)) {
+            // Compose passes an unset variable as an empty one. Only a protection must not vanish silently.
+            let is_unset = |text: &String| {
+                text.is_empty() && !crate::access::SECURITY_KEYS.contains(&key.path)
+            };
+            if let Some(text) = lookup(&name).filter(|text| !is_link(text) && !is_unset(text)) {
                 set(root, key.path, value_of(key.shape, &text));
             }
         }
     }
 }
 
-/// Parses a YAML boolean or number. Any other input becomes a string.
+/// Parses a YAML boolean or number. Any other input becomes a string, and so does a number whose spelling would change.
 #[must_use]
 pub fn scalar(text: &str) -> Value {
     match serde_norway::from_str(text) {
-        Ok(value @ (Value::Bool(_) | Value::Number(_))) => value,
+        Ok(value @ (Value::Bool(_) | Value::Number(_)))
+            if crate::text(&value).as_deref() == Some(text) =>
+        {
+            value
+        }
         _ => Value::String(text.to_owned()),
     }
 }
 
+/// Returns the value at `path`, unless it is null or empty.
+pub(crate) fn get<'a>(root: &'a Value, path: &str) -> Option<&'a Value> {
+    path.split('.')
+        .try_fold(root, |value, name| value.get(name))
+        .filter(|value| !crate::yaml::is_unset(value))
+}
+
 /// Sets the key at `path`, unless the key already has a value.
 pub fn set_default(root: &mut Value, path: &str, value: Value) {
-    let given = path
-        .split('.')
-        .try_fold(&*root, |value, name| value.get(name));
-    if given.is_none_or(Value::is_null) {
+    if get(root, path).is_none() {
         set(root, path, value);
     }
 }
@@ -204,10 +223,7 @@ pub fn ignored_variable(name: &str) -> Option<Ignored> {
     let (path, because) = keys::ignored().find(|(path, _)| {
         sets(path) && !["LIVEKIT_API_KEY", "LIVEKIT_API_SECRET"].contains(&name)
     })?;
-    Some(Ignored {
-        path: path.to_owned(),
-        because,
-    })
+    Some(Ignored::new(path, because))
 }
 
 /// Parses the value of an environment variable or flag. Commas separate list items.

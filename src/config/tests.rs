@@ -133,7 +133,7 @@ fn empty_weak_or_incomplete_credentials_are_refused() {
         ),
         (
             "prometheus:\n  username: me\n  password:\n",
-            ["`prometheus.password`", "remove the key"],
+            ["`prometheus.password`", "is missing"],
         ),
         ("keys:\n  one: x\n", ["API key `one`", "at least 6"]),
         ("keys:\n  one: ''\n", ["`keys`", "must read"]),
@@ -433,9 +433,8 @@ fn env_vars_set_list_values_and_unsupported_env_vars_are_reported() {
     let config = Config::load(None, Some("news: 1"), &[], lookup).expect("is valid");
     assert_eq!(config.services.webhooks.all.len(), 2);
     assert!(config.ignored.iter().map(|key| &key.path).eq(["news"]));
-    assert_eq!(
-        config.bus.expect("is set").remote_redis(),
-        Some("redis:6379")
+    assert!(
+        matches!(config.bus, Some(crate::BusConfig::Redis(redis)) if redis.addresses == ["redis:6379"])
     );
     let named = [
         "LIVEKIT_AUDIO_ACTIVE_LEVEL",

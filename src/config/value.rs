@@ -1,7 +1,7 @@
 //! Parsers for durations, IP lists and port ranges.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use serde::de::{self, Deserialize, Deserializer, Visitor};
@@ -64,6 +64,9 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     if rest.is_empty() {
         return None;
     }
+    if rest == "0" {
+        return Some(Duration::ZERO);
+    }
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let number: f64 = rest[..digits].parse().ok()?;
@@ -73,6 +76,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
             .unwrap_or(rest.len());
         total += number
             * match &rest[..end] {
+                "ns" => 1e-9,
                 "us" | "µs" => 1e-6,
                 "ms" => 1e-3,
                 "s" => 1.0,
@@ -83,6 +87,29 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         rest = &rest[end..];
     }
     Duration::try_from_secs_f64(total).ok()
+}
+
+/// Deserializes listen addresses as Go reads them. A name means its first IPv4 address.
+pub(crate) fn bind_addresses<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<IpAddr>, D::Error> {
+    let resolve = |text: &String| {
+        let found = (text.trim_matches(['[', ']', ' ']), 0)
+            .to_socket_addrs()
+            .into_iter()
+            .flatten();
+        found
+            .map(|address| address.ip())
+            .min_by_key(IpAddr::is_ipv6)
+            .ok_or_else(|| {
+                de::Error::custom(format!("`{text}` is not an IP address or a known name"))
+            })
+    };
+    Vec::<String>::deserialize(deserializer)?
+        .iter()
+        .filter(|text| !text.is_empty())
+        .map(resolve)
+        .collect()
 }
 
 /// Comma-separated IP addresses, LiveKit's syntax for a dual-stack `node_ip`.
@@ -147,4 +174,22 @@ impl<'de> Deserialize<'de> for PortRange {
         }
         deserializer.deserialize_any(PortVisitor)
     }
+}
+
+/// Replaces a leading `~`, and each part of a path that is `$NAME` or `${NAME}`.
+pub(crate) fn expand_path(path: &str, environment: impl Fn(&str) -> Option<String>) -> String {
+    let expand = |(at, part): (usize, &str)| {
+        let name = if (at, part) == (0, "~") {
+            Some("HOME")
+        } else {
+            part.strip_prefix('$')
+        };
+        name.and_then(|name| environment(name.trim_matches(['{', '}'])))
+            .unwrap_or_else(|| part.to_owned())
+    };
+    path.split('/')
+        .enumerate()
+        .map(expand)
+        .collect::<Vec<_>>()
+        .join("/")
 }

@@ -46,6 +46,7 @@ pub mod placement;
 pub mod rebalance;
 pub mod reconcile;
 pub mod regions;
+pub mod single;
 pub mod stats;
 pub mod takeover;
 pub mod webhooks;

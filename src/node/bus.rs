@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use flotilla_config::{BusConfig, Config};
+use flotilla_config::Config;
 use flotilla_model::id::NodeId;
 use flotilla_signal::api::io_info::IoMethod;
 use flotilla_signal::api::worker::{self, CallError};
@@ -75,10 +75,12 @@ impl Drop for Replies {
 
 impl Bus {
     /// Creates the bus, without connecting.
-    ///
-    /// # Errors
-    /// A file of `redis.tls` cannot be used.
-    pub fn new(config: &Config, remote: Remote, metrics: Arc<Metrics>) -> anyhow::Result<Self> {
+    pub fn new(
+        config: &Config,
+        redis: Option<Redis>,
+        remote: Remote,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         let caller = format!("CLI_{:016x}", rand::random::<u64>());
         let as_caller = worker::SERVICES.into_iter().flat_map(|service| {
             [
@@ -96,11 +98,7 @@ impl Bus {
             .map(|channel| (channel, None))
             .chain(as_server)
             .collect();
-        let redis = match &config.bus {
-            Some(BusConfig::Redis(redis)) => Some(Redis::new(redis)?),
-            _ => None,
-        };
-        Ok(Self(Arc::new(Shared {
+        Self(Arc::new(Shared {
             remote,
             metrics,
             redis,
@@ -110,7 +108,7 @@ impl Bus {
             broker: Mutex::default(),
             waiting: Mutex::default(),
             requests: OnceLock::new(),
-        })))
+        }))
     }
 
     /// Publishes a message of this node. After an error, it may still have been delivered.

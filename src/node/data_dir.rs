@@ -167,8 +167,17 @@ impl DataDir {
     /// Returns the id of the node that the directory at `path` belongs to, if any.
     #[must_use]
     pub fn stored_node(path: &Path) -> Option<u64> {
-        let owner: Owner = serde_json::from_slice(&fs::read(path.join(OWNER)).ok()?).ok()?;
-        Some(owner.node)
+        Some(Self::stored_owner(path)?.node)
+    }
+
+    /// Returns the region that the directory at `path` belongs to, if any.
+    #[must_use]
+    pub fn stored_region(path: &Path) -> Option<String> {
+        Self::stored_owner(path)?.region
+    }
+
+    fn stored_owner(path: &Path) -> Option<Owner> {
+        serde_json::from_slice(&fs::read(path.join(OWNER)).ok()?).ok()
     }
 
     fn write_owner(&self) -> Result<(), DataDirError> {
@@ -405,7 +414,7 @@ impl DataDir {
     }
 }
 
-fn create_folder(path: &Path) -> io::Result<()> {
+pub(crate) fn create_folder(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
     fs::DirBuilder::new()
         .recursive(true)

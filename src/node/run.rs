@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use flotilla_config::{BusConfig, Config};
+use flotilla_config::Config;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::{Channels, Group, GroupConfig, GroupId, Lane, Mismatch, Tls};
@@ -44,6 +44,7 @@ mod client_ports;
 mod client_runtime;
 mod discovery;
 mod external_ip;
+mod host;
 mod media;
 mod member;
 mod membership;
@@ -123,6 +124,7 @@ pub struct Node {
     tasks: JoinSet<anyhow::Result<()>>,
     /// The runtime of the sessions. It is dropped after the other components.
     _clients: ClientRuntime,
+    _temporary_state: Option<tempfile::TempDir>,
     keys: Keys,
     /// The addresses that clients get for media.
     candidates: Vec<IpAddr>,
@@ -139,7 +141,7 @@ impl Node {
     /// # Errors
     /// Fails if a port, the data directory or the configuration is unusable, or if the node cannot
     /// join.
-    pub async fn start(config: Arc<Config>, bootstrap: BootstrapMode) -> anyhow::Result<Self> {
+    pub async fn start(mut config: Config, bootstrap: BootstrapMode) -> anyhow::Result<Self> {
         let id = NodeId(config.node_id);
         let boot = BootId(rand::random_range(1..=u64::MAX));
         let metrics = Metrics::new(id)?;
@@ -149,6 +151,18 @@ impl Node {
         let external = external_ip::discover(&config).await?;
         let addresses = Addresses::of(&config, &ports, external).await?;
         config.check_public(&addresses.candidates)?;
+        if !config.development
+            && let Err(weakness) = config.check_secrets()
+        {
+            warn!("{weakness}");
+        }
+        let redis = Redis::of(&config)?;
+        host::leave_root(&config)?;
+        host::check_recording_directory(&config)?;
+        let temporary_state = host::temporary_state(&config)?;
+        if let Some(folder) = &temporary_state {
+            config.data_dir = folder.path().join("data");
+        }
         let mut tasks = JoinSet::new();
         let clients = ClientRuntime::start()?;
         let cluster_port = admission.grpc("cluster", ports.cluster);
@@ -156,12 +170,17 @@ impl Node {
             keys: Keys::new(config.key_pairs()),
             is_starting: Arc::new(AtomicBool::new(true)),
             activity: watch::Sender::new("it opens its data directory".to_owned()),
-            config,
+            config: Arc::new(config),
             id,
             boot,
             addresses,
             metrics,
         };
+        let is_member = DataDir::stored_region(&start.config.data_dir).is_some();
+        tokio::spawn(host::report_slow_start(
+            is_member,
+            start.activity.subscribe(),
+        ));
         let routes = LateRoutes::new();
         let mut early_http = starting::serve_http(
             &start,
@@ -182,7 +201,7 @@ impl Node {
             stopped.map(drop),
         ));
         let (member, arriving, mut obsolete) =
-            Member::join(&start, bootstrap, cluster_port, &mut tasks).await?;
+            Member::join(&start, bootstrap, cluster_port, redis, &mut tasks).await?;
         clients.spawn(
             &mut tasks,
             receive(
@@ -213,12 +232,18 @@ impl Node {
             config: region.sessions.config.clone(),
             open: region.open.clone(),
         };
+
         workers::start(
             &runner,
             (&start.config, admission.for_workers(&start.config)?),
             &clients,
             &mut tasks,
         );
+        tokio::select! {
+            biased;
+            Some(ended) = tasks.join_next() => return Err(task_error(Some(ended))),
+            () = member.bus.await_earlier_servers() => {}
+        }
         let stores = AddressPolicy::new(
             start.config.services.webhooks.for_rooms(),
             &start.addresses.candidates,
@@ -257,6 +282,7 @@ impl Node {
             version = env!("CARGO_PKG_VERSION"),
             url = addresses.client_url,
             cluster = addresses.cluster,
+            admin = addresses.admin,
             media_addresses = ?addresses.candidates,
             ?udp_ports,
             tcp_port = addresses.ice_tcp_port,
@@ -276,6 +302,7 @@ impl Node {
             tasks,
             recordings,
             _clients: clients,
+            _temporary_state: temporary_state,
             keys,
             candidates: addresses.candidates,
             stop_client_ports,
@@ -303,13 +330,24 @@ impl Node {
 
     /// Waits until one of the node's tasks ends, which is always an error.
     pub async fn failed(&mut self) -> anyhow::Error {
-        match self.tasks.join_next().await {
-            Some(Ok(Ok(()))) => anyhow!("a node task ended unexpectedly"),
-            Some(Ok(Err(error))) => error,
-            Some(Err(error)) => anyhow!("a node task panicked: {error}"),
-            None => anyhow!("the node has no tasks"),
-        }
+        task_error(self.tasks.join_next().await)
     }
+}
+
+fn task_error(ended: Option<Result<anyhow::Result<()>, tokio::task::JoinError>>) -> anyhow::Error {
+    match ended {
+        Some(Ok(Ok(()))) => anyhow!("a node task ended unexpectedly"),
+        Some(Ok(Err(error))) => error,
+        Some(Err(error)) => anyhow!("a node task panicked: {error}"),
+        None => anyhow!("the node has no tasks"),
+    }
+}
+
+/// Fails with a problem that LiveKit starts with. A single node only warns.
+fn refuse_in_cluster(config: &Config, problem: String) -> anyhow::Result<()> {
+    ensure!(config.is_single, problem);
+    warn!("{problem}");
+    Ok(())
 }
 
 /// Builds the fatal error for a stopped Raft group. One possible cause is a log entry in a newer
@@ -500,9 +538,7 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     admin::check(config.admin_bind, api::admin_access(config)?)?;
     channels(config, &Secrets::of(config)?)?;
     ports::check_distinct(config)?;
-    if let Some(BusConfig::Redis(redis)) = &config.bus {
-        Redis::new(redis)?;
-    }
+    Redis::of(config)?;
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
     if public.is_empty() || config.addresses.external_ip.is_some() {
@@ -518,7 +554,7 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     Ok(config.check_public(&public)?)
 }
 
-/// Runs a node until SIGTERM, SIGINT or a failure. On SIGHUP, `reload` reads the configuration again.
+/// Runs a node until SIGTERM, SIGINT or a failure. On SIGHUP or a change of `key_file`, `reload` reads the configuration again.
 ///
 /// # Errors
 /// Returns the startup error, or the error of the failed task.
@@ -527,20 +563,27 @@ pub async fn run(
     bootstrap: BootstrapMode,
     reload: impl Fn() -> anyhow::Result<Config>,
 ) -> anyhow::Result<()> {
-    let config = Arc::new(config);
+    let mut quit = signal(SignalKind::quit())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;
+    let (keys_changed, mut new_keys) = watch::channel(());
+    if let Some(path) = config.key_file.clone() {
+        tokio::spawn(host::watch_keys(path, keys_changed));
+    }
     let mut node = tokio::select! {
         node = Node::start(config, bootstrap) => node?,
         _ = terminate.recv() => return Ok(()),
         _ = tokio::signal::ctrl_c() => return Ok(()),
     };
+    host::notify("READY=1\nSTATUS=started");
     let failure = loop {
         tokio::select! {
             _ = terminate.recv() => break None,
+            _ = quit.recv() => break None,
             _ = tokio::signal::ctrl_c() => break None,
             failure = node.failed() => break Some(failure),
             _ = hangup.recv() => {}
+            Ok(()) = new_keys.changed() => {}
         }
         if let Err(error) = reload().and_then(|config| node.reload(&config)) {
             warn!(

@@ -174,7 +174,7 @@ pub fn connect(
     config: &SessionConfig,
     now: UnixMillis,
 ) -> Result<Connect, HttpError> {
-    let query = Query::parse(query)?;
+    let query = Query::parse(query);
     let bearer = authorization.map(|value| match value.split_once(' ') {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token,
         _ => value,
@@ -286,7 +286,7 @@ pub fn parameters(
     query: &str,
     config: &SessionConfig,
 ) -> Result<JoinParameters, HttpError> {
-    parse_parameters(endpoint, &Query::parse(query)?, config)
+    parse_parameters(endpoint, &Query::parse(query), config)
 }
 
 fn parse_parameters(
@@ -473,19 +473,18 @@ const PARAMETERS_MAX: usize = 64;
 pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
-    pub(crate) fn parse(query: &str) -> Result<Self, HttpError> {
-        let pairs: Option<Vec<_>> = query
+    /// Like Go, it skips a parameter with a malformed escape.
+    pub(crate) fn parse(query: &str) -> Self {
+        let pairs = query
             .split('&')
             .filter(|pair| !pair.is_empty())
             .take(PARAMETERS_MAX)
-            .map(|pair| {
+            .filter_map(|pair| {
                 let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
                 Some((percent_decode(name)?, percent_decode(value)?))
             })
             .collect();
-        pairs
-            .map(Self)
-            .ok_or_else(|| HttpError::bad_request("query is not percent-encoded UTF-8"))
+        Self(pairs)
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {

@@ -99,7 +99,7 @@ impl Parameters {
     /// # Errors
     /// Returns 400 if it is malformed.
     pub fn parse(query: &str) -> Result<Self, HttpError> {
-        let query = Query::parse(query)?;
+        let query = Query::parse(query);
         Ok(Self {
             token: query.get("access_token").map(str::to_owned),
             publisher: query.get("participant").map(Identity::from),

@@ -4,12 +4,19 @@
 //! [`translate`] rewrites these arguments before clap parses them.
 
 use std::ffi::OsString;
+use std::net::TcpListener;
+use std::path::Path;
 
-use anyhow::bail;
-use flotilla_config::{BusConfig, Config, ICE_TCP_PORT, Secret, keys};
+use clap::CommandFactory as _;
+use flotilla_config::strict::Ignored;
+use flotilla_config::{BusConfig, Config, HOME_VARIABLE, ICE_TCP_PORT, Secret, keys};
+use flotilla_node::data_dir::DataDir;
 use flotilla_node::run::BootstrapMode;
+use flotilla_node::telemetry;
+use serde_norway::Value;
 
-use super::{ConfigArgs, print, setting};
+use super::{Cli, ConfigArgs, print, setting};
+use crate::demo::is_tcp_free;
 
 /// `livekit-server` flags and the configuration keys that they set.
 const ALIASES: [(&str, &str); 6] = [
@@ -21,24 +28,113 @@ const ALIASES: [(&str, &str); 6] = [
     ("memprofile", "debug_handler.memprofile"),
 ];
 
+/// Variables with which an empty command line starts a node.
+const CONFIG_VARIABLES: [&str; 5] = [
+    "LIVEKIT_CONFIG",
+    "LIVEKIT_CONFIG_FILE",
+    "LIVEKIT_KEYS",
+    "LIVEKIT_KEY_FILE",
+    "LIVEKIT_DEVELOPMENT",
+];
+/// The file that the image reads if it gets no arguments.
+const IMAGE_CONFIG: &str = "/etc/flotilla/flotilla.yaml";
+/// First words of Compose commands. `livekit-server` ignores any word that is no subcommand.
+const IGNORED_WORDS: [&str; 5] = ["livekit-server", "livekit", "server", "serve", "run"];
+
+/// Returns this process's arguments in Flotilla's syntax.
+pub(super) fn arguments() -> Vec<OsString> {
+    let is_set = |name| std::env::var_os(name).is_some();
+    let mut line: Vec<_> = std::env::args_os().collect();
+    if line.len() == 1 && is_set(HOME_VARIABLE) && Path::new(IMAGE_CONFIG).exists() {
+        line.extend(["start", "--config", IMAGE_CONFIG].map(OsString::from));
+    }
+    translate(line, CONFIG_VARIABLES.into_iter().any(is_set))
+}
+
+/// Gives a command line of `livekit-server` its subcommand. Flotilla's own lines stay as they are.
+fn add_subcommand(line: &mut Vec<OsString>, has_config: bool) {
+    let is_ignored = |word: &OsString| {
+        IGNORED_WORDS
+            .iter()
+            .any(|one| Path::new(word).ends_with(one))
+            || word == "start" && line.iter().any(|word| word == "--dev")
+    };
+    let has_dash = |word: &OsString| word.as_encoded_bytes().starts_with(b"-");
+    if line
+        .get(1)
+        .is_some_and(|first| !has_dash(first) && is_ignored(first))
+    {
+        line.remove(1);
+    }
+    if let Some(first) = line.get_mut(1).filter(|first| *first == "-v") {
+        *first = "--version".into();
+    }
+    let is_bare = |first: &OsString| {
+        has_dash(first)
+            && !["-h", "--help", "-V", "--version"]
+                .iter()
+                .any(|one| first == one)
+    };
+    if !line.get(1).map_or(has_config, is_bare) {
+        return;
+    }
+    let mut subcommand = OsString::from("single");
+    let mut words = line.split_off(1).into_iter().peekable();
+    while let Some(word) = words.next() {
+        // Go's flags have one dash or two.
+        let flag = word
+            .to_str()
+            .filter(|word| word.starts_with('-'))
+            .map(|word| word.trim_start_matches('-'));
+        match flag {
+            Some("dev" | "dev=true" | "dev=1") if subcommand == "single" => {
+                subcommand = "dev".into()
+            }
+            Some(
+                "dev"
+                | "dev=true"
+                | "dev=1"
+                | "dev=false"
+                | "dev=0"
+                | "disable-strict-config=false",
+            ) => {}
+            Some("disable-strict-config" | "disable-strict-config=true") => {
+                line.push("--disable-strict-config".into())
+            }
+            Some(flag) => {
+                let is_value = |next: &OsString| {
+                    !flag.contains('=')
+                        && (!has_dash(next)
+                            || flag == "config-body"
+                            || next.to_string_lossy().parse::<f64>().is_ok())
+                };
+                let value = words.next_if(is_value);
+                let is_empty = value.as_ref().map_or(
+                    flag.split_once('=')
+                        .is_some_and(|(_, value)| value.is_empty()),
+                    |value| value.is_empty(),
+                );
+                if !is_empty || flag.contains('.') {
+                    line.push(format!("--{flag}").into());
+                    line.extend(value);
+                }
+            }
+            None if Cli::command().find_subcommand(&word).is_some() && word != "start" => {
+                subcommand = word
+            }
+            None => {}
+        }
+    }
+    line.insert(1, subcommand);
+}
+
 /// Rewrites `livekit-server` arguments as `flotilla` arguments. If the environment holds a
 /// configuration (`has_config`), an empty command line starts a node.
-pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> {
+fn translate(mut line: Vec<OsString>, has_config: bool) -> Vec<OsString> {
     let is_flag = |word: &OsString| word.as_encoded_bytes().starts_with(b"--");
-    let is_bare = line.get(1).map_or(has_config, |first| {
-        is_flag(first) && first != "--help" && first != "--version"
-    });
-    let subcommand = if line.iter().any(|word| word == "--dev") {
-        "dev"
-    } else {
-        "single"
-    };
-    let mut words = line
-        .into_iter()
-        .filter(|word| !is_bare || word != "--dev")
-        .peekable();
+    add_subcommand(&mut line, has_config);
+    let mut words = line.into_iter().peekable();
     let mut translated = Vec::from_iter(words.next());
-    translated.extend(is_bare.then(|| subcommand.into()));
     while let Some(mut word) = words.next() {
         // Join flag and value with `=`, because YAML that starts with `---` would parse as a flag.
         if word == "--config-body"
@@ -60,7 +156,7 @@ pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> 
             .map_or(name, |(_, key)| key);
         // A flag with a dot or an underscore names a LiveKit configuration key and becomes `--set`.
         // Flotilla's own flags contain neither, and pass through unchanged.
-        if !key.contains(['.', '_']) && key != "development" {
+        if !key.contains(['.', '_']) && !["development", "environment"].contains(&key) {
             translated.push(word);
             continue;
         }
@@ -78,6 +174,9 @@ pub(super) fn translate(line: Vec<OsString>, has_config: bool) -> Vec<OsString> 
 /// Runs a node as `livekit-server` does: alone, unless its configuration names other nodes.
 pub(super) fn single(args: &ConfigArgs) -> anyhow::Result<()> {
     let (config, bootstrap) = load(args)?;
+    if config.is_single && config.development && config.keys.is_empty() {
+        return super::dev::run(args);
+    }
     super::start(config, bootstrap, args)
 }
 
@@ -86,27 +185,60 @@ fn load(args: &ConfigArgs) -> anyhow::Result<(Config, BootstrapMode)> {
     if !config.seeds.is_empty() {
         return Ok((config, BootstrapMode::Never));
     }
-    // Each node would form its own cluster, which would split rooms.
-    if let Some(server) = config.bus.as_ref().and_then(BusConfig::remote_redis)
-        && config.bootstrap_expect.is_none()
-    {
-        bail!(
-            "`redis` names {server}, so several nodes may expect to meet there, but Flotilla uses Redis only for \
-             LiveKit's workers. Also set cluster.secret, cluster.seeds and cluster.bootstrap_expect. For a single \
-             node, set only `cluster.bootstrap_expect: 1`; see docs/migrating-from-livekit.md"
-        );
-    }
     if config.secret.is_none() {
-        config = args.load(&[setting("cluster.bind", "127.0.0.1:7890")])?;
+        config = args.load(&private_ports(&config)?)?;
         config.secret = Some(Secret(format!("{:032x}", rand::random::<u128>())));
     }
     Ok((config, BootstrapMode::IfNew))
 }
 
+/// Returns the default cluster and admin addresses of a single node. LiveKit has neither port, so they may be taken.
+pub(super) fn private_ports(config: &Config) -> std::io::Result<Vec<(&'static str, Value)>> {
+    let own = [
+        Some(config.port),
+        config.connectivity.tcp_port,
+        config.prometheus_port,
+    ];
+    let choose = |(key, mut port)| {
+        if own.contains(&Some(port)) || !is_tcp_free(port) {
+            port = TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port();
+        }
+        Ok(setting(key, format!("127.0.0.1:{port}")))
+    };
+    [("cluster.bind", 7890), ("admin.bind", 7891)]
+        .into_iter()
+        .map(choose)
+        .collect()
+}
+
+/// Replaces a single node's settings that would stop it, although LiveKit starts with them.
+pub(super) fn ignore_unusable(config: &mut Config) {
+    if let Err(error) = telemetry::env_filter(&config.log_level) {
+        let is_quiet = ["fatal", "panic", "dpanic"].contains(&&*config.log_level);
+        config.log_level = if is_quiet { "error" } else { "info" }.to_owned();
+        config
+            .ignored
+            .push(Ignored::new("logging.level", &error.to_string()));
+    }
+    // The log's records and the ids of recordings have the region's name.
+    if let Some(stored) =
+        DataDir::stored_region(&config.data_dir).filter(|stored| *stored != config.region)
+    {
+        config.ignored.push(Ignored::new(
+            "region",
+            &format!("the data directory keeps its first name, `{stored}`"),
+        ));
+        config.region = stored;
+    }
+}
+
 /// Checks a configuration as a start does, without opening its ports.
 pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
     let (config, bootstrap) = load(args)?;
-    super::require_keys(&config)?;
+    if !config.development {
+        super::require_keys(&config)?;
+    }
+    telemetry::start_logging("warn", false)?;
     super::runtime()?.block_on(flotilla_node::run::check(&config))?;
     for key in &config.ignored {
         print(&format!("no effect: {}: {}\n", key.path, key.because));
@@ -195,6 +327,14 @@ mod tests {
                 "x single --config-body=---\na_b:",
             ),
             ("x --help", "x --help"),
+            ("x /livekit-server -config f -dev=true", "x dev --config f"),
+            ("x start --dev --node-ip= --config ", "x dev"),
+            ("x --dev=false --region dev stray", "x single --region dev"),
+            ("x --config f ports", "x ports --config f"),
+            (
+                "x --limit.num_tracks -1",
+                "x single --set=limit.num_tracks=-1",
+            ),
             ("x start --config a_b.yaml", "x start --config a_b.yaml"),
             ("x --bind 0.0.0.0 --dev", "x dev --bind 0.0.0.0"),
             (

@@ -5,7 +5,6 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "a node stores nothing in Redis, and has two connections with fixed timeouts",
         &[
-            "redis.db",
             "redis.dial_timeout",
             "redis.read_timeout",
             "redis.write_timeout",
@@ -110,6 +109,16 @@ const GROUPS: &[(&str, &[&str])] = &[
             "rtc.congestion_control.use_send_side_bwe",
             "rtc.congestion_control.send_side_bwe_pacer",
             "rtc.congestion_control.send_side_bwe",
+            // These are of LiveKit 1.5 to 1.8, with their spelling.
+            "rtc.congestion_control.channel_observer_non_probe_config",
+            "rtc.congestion_control.channel_observer_probe_config",
+            "rtc.congestion_control.disable_etimation_unmanaged_tracks",
+            "rtc.congestion_control.expected_usage_threshold",
+            "rtc.congestion_control.min_channel_capacity",
+            "rtc.congestion_control.nack_ratio_attenuator",
+            "rtc.congestion_control.probe_config",
+            "rtc.congestion_control.probe_mode",
+            "rtc.congestion_control.send_side_bandwidth_estimation",
         ],
     ),
     (
@@ -117,6 +126,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &[
             "debug_handler",
             "debug_handler_port",
+            "environment",
             "rtc.enable_warp",
             "audio",
             "video",

@@ -130,6 +130,12 @@ pub(super) const KEYS: &[Key] = &[
         "A Redis server as the bus for LiveKit's workers (workers.md). The nodes use it for nothing else.",
     ),
     node(
+        "redis.db",
+        "number",
+        "0",
+        "Nodes store nothing in Redis. Single nodes with different numbers may share a server.",
+    ),
+    node(
         "redis.username",
         "text",
         "none",

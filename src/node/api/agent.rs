@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use axum::extract::ws::{Message as Frame, WebSocket, close_code};
-use axum::extract::{Query, State, WebSocketUpgrade};
+use axum::extract::{RawQuery, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use flotilla_model::agent::{AgentCommand, JobUpdate, Load, Worker};
@@ -22,12 +22,12 @@ use flotilla_signal::id_source::IdSource;
 use flotilla_signal::proto::WorkerMessage;
 use flotilla_signal::proto::server_message::Message;
 use flotilla_signal::token::Claims;
-use serde::Deserialize;
+
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
-use super::{Shared, bearer, text};
+use super::{Shared, rtc, target, text};
 use crate::clock::wall_clock_ms;
 use crate::inbox::connection::close;
 use crate::proposal::new_request;
@@ -47,34 +47,36 @@ const EARLY_MAX: usize = 64;
 const REPORT_WITHIN: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-#[derive(Deserialize)]
-pub(super) struct Parameters {
-    access_token: Option<String>,
-}
-
 pub(super) async fn open(
     State(shared): State<Arc<Shared>>,
-    Query(query): Query<Parameters>,
+    RawQuery(query): RawQuery,
     headers: HeaderMap,
-    upgrade: WebSocketUpgrade,
+    upgrade: rtc::Upgrade,
 ) -> Response {
-    let given = query
-        .access_token
-        .as_deref()
-        .unwrap_or_else(|| bearer(&headers));
-    let claims = match shared.verify(given).await {
+    let refuse = |status, reason: &str| {
+        info!(status, reason, "agent worker refused");
+        text(status, reason)
+    };
+    let upgrade = match upgrade {
+        Ok(upgrade) => upgrade,
+        Err(rejection) => return refuse(404, &rtc::no_upgrade(&rejection).text),
+    };
+    let claims = match shared
+        .verify(&target::token(query.as_deref(), &headers))
+        .await
+    {
         Ok(claims) if may_register(&claims) => claims,
-        Ok(_) => return text(401, "a worker needs a token with the grant `agent`"),
-        Err(error) => return text(401, error.to_string()),
+        Ok(_) => return refuse(401, "a worker needs a token with the grant `agent`"),
+        Err(error) => return refuse(401, &error.to_string()),
     };
     if !shared.is_open() {
-        return text(
+        return refuse(
             503,
             "this node or its region is out of service; connect to another node",
         );
     }
     if let Err(refusal) = shared.joins.take() {
-        return text(refusal.status, refusal.text);
+        return refuse(refusal.status, &refusal.text);
     }
     let limit = shared.config.services.worker_message_bytes_max;
     let upgrade = upgrade.max_message_size(limit).max_frame_size(limit);

@@ -52,7 +52,7 @@ pub(super) fn routes(shared: &Arc<Shared>) -> Router<Arc<Shared>> {
             "/demo/assets/{name}",
             get(async |Path(name): Path<String>| pages::file(&format!("assets/{name}"))),
         )
-        .merge(api.layer(from_fn_with_state(shared.clone(), origin::check)))
+        .merge(api.route_layer(from_fn_with_state(shared.clone(), origin::check)))
 }
 
 /// Redirects to the console on this node's admin port.

@@ -9,7 +9,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flotilla_config::Secret;
@@ -34,14 +34,12 @@ pub fn router(metrics: Arc<Metrics>, auth: Option<&(String, Secret)>) -> Router 
             STANDARD.encode(format!("{user}:{}", password.0))
         )
     });
-    Router::new()
-        .route("/metrics", get(show))
-        .route("/", get(show))
-        .with_state(Arc::new(Shared {
-            metrics,
-            authorization,
-            page: Mutex::new(None),
-        }))
+    // As in LiveKit, any path has the metrics.
+    Router::new().fallback(show).with_state(Arc::new(Shared {
+        metrics,
+        authorization,
+        page: Mutex::new(None),
+    }))
 }
 
 async fn show(State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response {

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::extract::ws::WebSocketUpgrade;
+use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
@@ -49,7 +50,17 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
         .route("/rtc/v1/validate", any(validate_v1))
 }
 
-type Upgrade = Result<WebSocketUpgrade, axum::extract::ws::rejection::WebSocketUpgradeRejection>;
+pub(super) type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
+
+/// Explains why a request is no WebSocket upgrade. The status is LiveKit's.
+pub(super) fn no_upgrade(rejection: &WebSocketUpgradeRejection) -> HttpError {
+    HttpError::new(
+        404,
+        format!(
+            "a WebSocket is expected here: {rejection}; a proxy must pass the headers Upgrade and Connection"
+        ),
+    )
+}
 
 async fn v0(
     State(shared): State<Arc<Shared>>,
@@ -113,11 +124,7 @@ async fn validate(
 
 /// Logs a refusal with the room and identity that the token claims, and builds its response.
 fn refuse(refusal: HttpError, query: Option<&str>, headers: &HeaderMap) -> Response {
-    let query = target::query(query, headers);
-    let in_query = query
-        .split('&')
-        .find_map(|pair| pair.strip_prefix("access_token="));
-    refuse_token(refusal, in_query.unwrap_or(super::bearer(headers)))
+    refuse_token(refusal, &target::token(query, headers))
 }
 
 pub(super) fn refuse_token(refusal: HttpError, token: &str) -> Response {
@@ -191,8 +198,9 @@ async fn open(
     forwarded: Option<Extension<Forwarded>>,
     upgrade: Upgrade,
 ) -> Response {
-    let Ok(upgrade) = upgrade else {
-        return text(404, "a WebSocket is expected here");
+    let upgrade = match upgrade {
+        Ok(upgrade) => upgrade,
+        Err(rejection) => return refuse(no_upgrade(&rejection), query.as_deref(), headers),
     };
     let limit = shared.sessions.config.limits.signal_message_bytes_max;
     let upgrade = upgrade

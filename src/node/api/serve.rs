@@ -22,13 +22,15 @@ use tonic::codegen::Service as _;
 
 use super::forward::Forwarded;
 use super::inflate::{Compression, Inflated};
-use super::target::{LongTarget, merge_slashes};
+use super::target::{LenientHead, normalize};
 
 /// Idle timeout of a keep-alive connection. Load balancers usually time out after 60 s, so they
 /// close first. Otherwise they could send a request just as this node closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum header size, as in LiveKit. Headers carry tokens and join requests.
 const HEADERS_MAX: usize = 1024 * 1024;
+/// Maximum number of headers. Go has no limit, and hyper's default is 100.
+const HEADER_COUNT_MAX: usize = 500;
 
 /// Serves HTTP on `port` until the task is dropped. A request's headers must arrive within
 /// `header_timeout`.
@@ -97,24 +99,32 @@ pub(super) async fn serve_forwarded(stream: Box<dyn Io>, router: Router) {
     let _ = connection.await;
 }
 
-fn serve_http<F>(
+async fn serve_http<F>(
     stream: Box<dyn Io>,
     respond: impl Fn(hyper::Request<Incoming>) -> F + Send + 'static,
-) -> impl Future<Output = hyper::Result<()>>
+) -> hyper::Result<()>
 where
     F: Future<Output = Result<Response, Infallible>> + Send,
 {
     let compression = Compression::default();
-    let stream = Inflated::new(LongTarget::new(stream), compression.clone());
+    let mut stream = LenientHead::new(stream);
+    // `echo … | nc` closes its half before the answer. Any other request must end with its client.
+    let Ok(is_probe) = stream.is_probe().await else {
+        return Ok(());
+    };
+    let stream = Inflated::new(stream, compression.clone());
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
-        merge_slashes(request.uri_mut());
+        normalize(&mut request);
         request.extensions_mut().insert(compression.clone());
         respond(request)
     });
     http1::Builder::new()
         .max_buf_size(HEADERS_MAX)
+        .max_headers(HEADER_COUNT_MAX)
+        .half_close(is_probe)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades()
+        .await
 }
 
 /// Resolves when the connection's header or idle timeout expires. Returns the metric label of that

@@ -1,16 +1,19 @@
-//! Supports long request targets, such as a query with a large token or join request.
+//! Rewrites the requests that Go's HTTP server accepts, and that hyper or axum would refuse.
 //!
-//! The HTTP library refuses targets above 64 KiB, but LiveKit's clients send up to 1 MiB.
-//! [`LongTarget`] sits below the library and moves a long query into a header, where [`query`]
-//! finds it. Only a connection's first request is rewritten, which covers WebSocket upgrades.
+//! [`LenientHead`] sits below hyper, and rewrites a connection's first request line. That covers WebSocket upgrades:
+//! - hyper refuses targets above 64 KiB, but LiveKit's clients send up to 1 MiB. A long query moves into a header.
+//! - hyper upgrades only HTTP/1.1, but nginx sends HTTP/1.0 by default.
+//!
+//! [`normalize`] rewrites each parsed request.
 
 use std::borrow::Cow;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use axum::http::{HeaderMap, Uri};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
+use percent_encoding::percent_decode_str;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 /// Header into which a query string is moved when the URI is too long for the HTTP library.
 const QUERY_HEADER: &str = "x-flotilla-query";
@@ -31,13 +34,59 @@ pub(super) fn query<'a>(uri: Option<&'a str>, headers: &'a HeaderMap) -> Cow<'a,
     }
 }
 
+/// Returns the token in the `Authorization` header, or else the first in the query.
+pub(super) fn token(uri: Option<&str>, headers: &HeaderMap) -> String {
+    let query = query(uri, headers);
+    let in_query =
+        || url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "access_token");
+    match super::bearer(headers) {
+        "" => in_query().unwrap_or_default().1.into_owned(),
+        token => token.to_owned(),
+    }
+}
+
+/// Brings a request into the form that the router and the WebSocket library expect.
+pub(super) fn normalize<B>(request: &mut Request<B>) {
+    merge_slashes(request.uri_mut());
+    let headers = request.headers_mut();
+    // Each of these is a list (RFC 6455 §4.2.1), and proxies add to it.
+    let tokens = [
+        (header::UPGRADE, "websocket"),
+        (header::CONNECTION, "upgrade"),
+        (header::SEC_WEBSOCKET_VERSION, "13"),
+    ];
+    let is_upgrade = tokens.iter().all(|(name, token)| {
+        let lists = headers
+            .get_all(name)
+            .iter()
+            .filter_map(|value| value.to_str().ok());
+        lists
+            .flat_map(|list| list.split(','))
+            .any(|one| one.trim().eq_ignore_ascii_case(token))
+    });
+    if is_upgrade {
+        for (name, token) in tokens {
+            headers.insert(name, HeaderValue::from_static(token));
+        }
+    }
+}
+
 /// Merges repeated slashes in a request's path. Proxies that strip a prefix send them, and so do
-/// SDKs whose URL ends with a slash.
-pub(super) fn merge_slashes(uri: &mut Uri) {
-    if !uri.path().contains("//") {
+/// SDKs whose URL ends with a slash. Also decodes a path that needs no escapes (RFC 3986 §6.2.2.2).
+fn merge_slashes(uri: &mut Uri) {
+    if !uri.path().contains("//") && !uri.path().contains('%') {
         return;
     }
-    let mut path: Vec<char> = uri.path().chars().collect();
+    let is_plain = |part: &Cow<'_, str>| {
+        part.chars()
+            .all(|one| one.is_ascii_alphanumeric() || "-._~".contains(one))
+    };
+    let parts = uri.path().split('/').map(|part| {
+        Some(percent_decode_str(part).decode_utf8_lossy())
+            .filter(is_plain)
+            .unwrap_or(part.into())
+    });
+    let mut path: Vec<char> = parts.collect::<Vec<_>>().join("/").chars().collect();
     path.dedup_by(|one, before| (*one, *before) == ('/', '/'));
     let query = uri.query().into_iter().flat_map(|query| ["?", query]);
     let mut target: String = path.into_iter().collect();
@@ -47,14 +96,14 @@ pub(super) fn merge_slashes(uri: &mut Uri) {
     }
 }
 
-/// A connection wrapper that moves an overlong query string of the first request into a header.
-pub(super) struct LongTarget<S> {
+/// A connection wrapper that rewrites the line of the first request.
+pub(super) struct LenientHead<S> {
     inner: S,
     head: Head,
 }
 
 enum Head {
-    /// The request line is not complete.
+    /// The head is not complete.
     Incomplete(Vec<u8>),
     /// Buffered bytes for the HTTP library, and the read offset.
     Ready(Vec<u8>, usize),
@@ -62,7 +111,19 @@ enum Head {
     Passthrough,
 }
 
-impl<S> LongTarget<S> {
+impl<S: AsyncRead + Unpin> LenientHead<S> {
+    /// Waits for the first request, and returns whether it is a health check.
+    pub(super) async fn is_probe(&mut self) -> io::Result<bool> {
+        let _: usize = self.read(&mut []).await?;
+        let Head::Ready(bytes, _) = &self.head else {
+            return Ok(false);
+        };
+        let path = bytes.split(|byte| *byte == b' ').nth(1);
+        Ok(path
+            .and_then(|path| str::from_utf8(path).ok())
+            .is_some_and(super::health::is_probe))
+    }
+
     pub(super) fn new(inner: S) -> Self {
         Self {
             inner,
@@ -71,20 +132,36 @@ impl<S> LongTarget<S> {
     }
 }
 
-/// Returns the buffered bytes once the HTTP request line is complete. An overlong query is moved
-/// into a header. `new` is the offset of the first byte not yet scanned.
+/// Returns the rewritten bytes once the head of a GET request is complete. `new` is the offset of the first byte not yet scanned.
 fn complete(bytes: &mut Vec<u8>, new: usize) -> Option<Vec<u8>> {
-    let begins_well = bytes
+    if !bytes
         .iter()
-        .zip(b"GET /")
-        .all(|(byte, expected)| byte == expected);
-    let line = bytes[new..].iter().position(|byte| *byte == b'\n');
-    let line = line.map(|end| new + end);
-    if let Some(end) = line.filter(|end| *end > UNMODIFIED_LINE_MAX && begins_well) {
-        return Some(move_query(bytes, end).unwrap_or_else(|| std::mem::take(bytes)));
+        .zip(b"GET ")
+        .all(|(byte, expected)| byte == expected)
+        || bytes.len() > REQUEST_LINE_MAX + READ_BYTES
+    {
+        return Some(std::mem::take(bytes));
     }
-    let is_clear = line.is_some() || !begins_well || bytes.len() > REQUEST_LINE_MAX;
-    is_clear.then(|| std::mem::take(bytes))
+    let head_end = (new..bytes.len())
+        .find(|at| bytes[..=*at].ends_with(b"\n\r\n") || bytes[..=*at].ends_with(b"\n\n"))?;
+    let mut lines = bytes[..head_end].split(|byte| *byte == b'\n');
+    let line = lines.next()?;
+    let end = line.len();
+    // Go also accepts these characters unescaped.
+    let is_refused = end > UNMODIFIED_LINE_MAX || line.iter().any(|byte| b"\"<>".contains(byte));
+    let is_upgrade = lines.any(|line| {
+        line.get(..8)
+            .is_some_and(|name| name.eq_ignore_ascii_case(b"upgrade:"))
+    });
+    if is_upgrade
+        && let [before @ .., b'0'..=b'9'] = line.trim_ascii_end()
+        && before.ends_with(b" HTTP/1.")
+    {
+        let minor_version = before.len();
+        bytes[minor_version] = b'1';
+    }
+    let moved = is_refused.then(|| move_query(bytes, end)).flatten();
+    Some(moved.unwrap_or_else(|| std::mem::take(bytes)))
 }
 
 /// Moves the query string into a new header. `end` is the offset at which the request line ends.
@@ -108,7 +185,7 @@ fn move_query(bytes: &[u8], end: usize) -> Option<Vec<u8>> {
     Some(parts.concat())
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for LongTarget<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for LenientHead<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -147,7 +224,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LongTarget<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for LongTarget<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for LenientHead<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -179,11 +256,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LongTarget<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncWriteExt as _;
 
     use super::*;
 
-    /// Sends the text in chunks through [`LongTarget`], and returns the output.
+    /// Sends the text in chunks through [`LenientHead`], and returns the output.
     async fn rewritten(sent: &str) -> String {
         let (mut client, server) = tokio::io::duplex(1000);
         let sent = sent.to_owned();
@@ -191,7 +268,7 @@ mod tests {
             client.write_all(sent.as_bytes()).await.expect("is read");
         });
         let mut text = String::new();
-        let mut server = LongTarget::new(server);
+        let mut server = LenientHead::new(server);
         server.read_to_string(&mut text).await.expect("is text");
         sending.await.expect("is sent");
         text
@@ -212,6 +289,7 @@ mod tests {
         for text in [
             "",
             "GET",
+            "GET / HTTP/1.0\r\nConnection: upgrade\r\n\r\nUpgrade: a\r\n\r\n",
             "GET /rtc?a=b HTTP/1.1\r\nHost: a\r\n\r\n",
             "POST /twirp/a HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc",
             &format!("GET /{path} HTTP/1.1\r\n\r\n"),
@@ -232,6 +310,7 @@ mod tests {
     fn repeated_slashes_are_merged_in_the_path_only() {
         for (sent, merged) in [
             ("//", "/"),
+            ("/%72tc/a%2Fb", "/rtc/a%2Fb"),
             ("///rtc//v1?a=b//c", "/rtc/v1?a=b//c"),
             ("/rtc?a=//", "/rtc?a=//"),
         ] {

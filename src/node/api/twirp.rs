@@ -58,11 +58,12 @@ async fn call(
     body: Body,
 ) -> Response {
     // As in LiveKit, a request without an `Authorization` header may have its token in the query.
-    let mut pairs = query.as_deref().unwrap_or_default().split('&');
-    if let Some(token) = pairs.find_map(|pair| pair.strip_prefix("access_token="))
-        && let Ok(token) = HeaderValue::from_str(token)
+    if super::bearer(&head.headers).is_empty()
+        && let Ok(token) =
+            HeaderValue::try_from(super::target::token(query.as_deref(), &head.headers))
+        && !token.is_empty()
     {
-        head.headers.entry(header::AUTHORIZATION).or_insert(token);
+        head.headers.insert(header::AUTHORIZATION, token);
     }
     let started = Instant::now();
     let mut parts = path.split('/').filter(|part| !part.is_empty());

@@ -3,12 +3,13 @@
 //! A node sets no key, so any member of a Redis Cluster will do. It opens the streams itself, because the
 //! `redis` crate cannot verify a certificate against `redis.tls.server_name`. No message is ever sent twice.
 
-use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use flotilla_config::{RedisConfig, RedisLogin, RedisTls, RedisTopology};
+use anyhow::{Context as _, anyhow, bail, ensure};
+use flotilla_config::{BusConfig, Config, RedisConfig, RedisLogin, RedisTls, RedisTopology};
+use flotilla_control::single::{Announcement, Reaction};
 use flotilla_signal::api::worker::CallError;
 use futures_util::StreamExt as _;
 use redis::aio::{MultiplexedConnection, PubSub};
@@ -17,6 +18,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tracing::{info, warn};
@@ -32,6 +34,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_millis(800);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
+/// How long a starting single node waits for an earlier server, if its announcement may have reached one.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -42,18 +47,45 @@ pub struct Redis {
     tls: Option<TlsConnector>,
     /// Set by the task that connects, and cloned by each that publishes.
     publisher: Mutex<Option<MultiplexedConnection>>,
+    /// `None` if the operator has declared that this node is alone.
+    announcement: Option<Announcement>,
+    /// Notified when no earlier server can answer.
+    no_answer: Notify,
 }
 
 impl Bus {
-    /// Keeps the node connected to Redis, if it has any, until the task is dropped.
-    pub async fn follow_redis(self) {
+    /// Delays a single node's start, so that it gets no client before an earlier server has answered.
+    pub async fn await_earlier_servers(&self) {
+        if let Some(redis) = &self.0.redis
+            && redis.announcement.as_ref().is_some_and(|own| own.is_single)
+        {
+            let _ = timeout(ANSWER_TIMEOUT, redis.no_answer.notified()).await;
+        }
+    }
+
+    /// Keeps the node connected to Redis, if it has any. Returns only if this single node must stop.
+    /// `open` is false while the node stops, so that its replacement can start.
+    pub async fn follow_redis(self, open: Arc<AtomicBool>) -> anyhow::Error {
         let Some(redis) = &self.0.redis else {
             return std::future::pending().await;
         };
         let is_up = self.0.metrics.services.bus_up.with_label_values(&["redis"]);
         let mut logged = std::collections::BTreeSet::new();
-        for address in redis.config.addresses.iter().cycle() {
-            let Err(error) = redis.serve(&self, address, || is_up.set(1)).await;
+        let mut addresses = redis.config.addresses.clone();
+        loop {
+            let address = &addresses[0];
+            let error = match redis.serve(&self, address, &open, || is_up.set(1)).await {
+                Err(error) => error,
+                Ok(earlier) => {
+                    return anyhow!(
+                        "another Flotilla server ({:?}) uses the Redis at {address}. Nodes do not share rooms through Redis, \
+                         so this one stops. For one cluster, set cluster.secret, cluster.seeds and cluster.bootstrap_expect on all. \
+                         For separate servers, give each its own redis.db; see docs/migrating-from-livekit.md",
+                        earlier.name
+                    );
+                }
+            };
+            redis.no_answer.notify_one();
             is_up.set(0);
             if lock(&redis.publisher).take().is_some() {
                 logged.clear();
@@ -67,21 +99,34 @@ impl Bus {
                 );
             }
             sleep(RECONNECT_DELAY).await;
+            addresses.rotate_left(1);
         }
     }
 }
 
 impl Redis {
-    /// Reads the files of `redis.tls`.
+    /// Creates the client, if the node has a `redis` section. Reads the files of `redis.tls`.
     ///
     /// # Errors
     /// One of them cannot be used.
-    pub fn new(config: &RedisConfig) -> anyhow::Result<Self> {
-        Ok(Self {
-            config: config.clone(),
+    pub fn of(node: &Config) -> anyhow::Result<Option<Self>> {
+        let Some(BusConfig::Redis(config)) = &node.bus else {
+            return Ok(None);
+        };
+        let host = gethostname::gethostname();
+        let announcement = Announcement {
+            started_at_ms: crate::clock::wall_clock_ms(),
+            name: format!("{}, process {}", host.display(), std::process::id()),
+            is_single: node.is_single,
+        };
+        Ok(Some(Self {
+            config: (**config).clone(),
             tls: config.tls.as_ref().map(connector).transpose()?,
             publisher: Mutex::default(),
-        })
+            announcement: (!node.is_single || node.bootstrap_expect.is_none())
+                .then_some(announcement),
+            no_answer: Notify::new(),
+        }))
     }
 
     pub(super) async fn publish(&self, channel: &str, payload: &[u8]) -> Result<(), CallError> {
@@ -123,12 +168,14 @@ impl Redis {
     }
 
     /// Connects through `address`, and passes messages to `bus` until the connection fails.
+    /// Returns the announcement of an earlier server, if this node must stop.
     async fn serve(
         &self,
         bus: &Bus,
         address: &str,
+        open: &AtomicBool,
         set_up: impl Fn(),
-    ) -> anyhow::Result<Infallible> {
+    ) -> anyhow::Result<Announcement> {
         let server = within(TIMEOUT, self.locate(address)).await?;
         let (mut publisher, login) =
             within(TIMEOUT, self.connect(&server, &self.config.login)).await?;
@@ -154,6 +201,32 @@ impl Redis {
                 "a LiveKit server uses this Redis too, and each will get some of the other's SIP calls and egress results; give Flotilla its own bus"
             );
         }
+        // Channels ignore the database's number.
+        let channel = format!("flotilla|servers|{}", self.config.db);
+        if let Some(own) = &self.announcement {
+            let announce = async {
+                subscriber.subscribe(&channel).await?;
+                if own.is_single {
+                    cmd("PUBLISH")
+                        .arg(&channel)
+                        .arg(own.encode())
+                        .query_async(&mut publisher)
+                        .await
+                } else {
+                    Ok(0)
+                }
+            };
+            match timeout(TIMEOUT, announce).await? {
+                Ok(1_u64) if !matches!(self.config.topology, RedisTopology::Cluster) => {
+                    self.no_answer.notify_one()
+                }
+                Ok(_) => {}
+                // An ACL may permit only LiveKit's channels.
+                Err(error) => {
+                    warn!(channel, %error, "cannot look for other servers on this Redis; two single nodes would split rooms")
+                }
+            }
+        }
         let check = async {
             loop {
                 sleep(CHECK_INTERVAL).await;
@@ -169,7 +242,30 @@ impl Redis {
         };
         let receive = async {
             while let Some(message) = messages.next().await {
-                bus.receive(message.get_channel_name(), message.get_payload_bytes());
+                if message.get_channel_name() != channel {
+                    bus.receive(message.get_channel_name(), message.get_payload_bytes());
+                } else if let Some((own, other)) = self
+                    .announcement
+                    .as_ref()
+                    .zip(Announcement::decode(message.get_payload_bytes()))
+                {
+                    match own.react(&other) {
+                        Reaction::Stop => return Ok(other),
+                        Reaction::Answer if open.load(Ordering::Relaxed) => {
+                            warn!(
+                                other = other.name,
+                                "a single node has started on this Redis, and must stop"
+                            );
+                            ensure!(
+                                self.publish(&channel, own.encode().as_bytes())
+                                    .await
+                                    .is_ok(),
+                                "cannot answer it"
+                            );
+                        }
+                        Reaction::Answer | Reaction::Ignore => {}
+                    }
+                }
             }
             bail!("Redis has closed the connection")
         };

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use flotilla_config::Config;
 use flotilla_config::access::is_local;
 use flotilla_net::interfaces::{addresses, addresses_where, is_assigned};
@@ -146,10 +146,14 @@ async fn relay_ip(config: &Config, advertised: &str, public: &[IpAddr]) -> Optio
 pub(super) fn host_addresses(config: &Config) -> anyhow::Result<Vec<IpAddr>> {
     let permitted = addresses_where(|interface, ip| config.addresses.permits(interface, ip));
     let all = addresses();
-    ensure!(
-        !permitted.is_empty() || all.is_empty(),
-        "rtc.interfaces and rtc.ips exclude all addresses of this host ({all:?}): correct them"
-    );
+    if permitted.is_empty() && !all.is_empty() {
+        super::refuse_in_cluster(
+            config,
+            format!(
+                "rtc.interfaces and rtc.ips exclude all addresses of this host ({all:?}): correct them"
+            ),
+        )?;
+    }
     Ok(permitted)
 }
 

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use flotilla_config::{Config, ICE_TCP_PORT, TurnConfig};
 use flotilla_media::path::Carrier;
 use flotilla_net::udp;
@@ -157,11 +157,15 @@ pub(super) fn check_turn_domain(
     certificates: &Certificates,
 ) -> anyhow::Result<()> {
     let turn = config.connectivity.turn.as_ref();
-    if let Some(TurnConfig { domain, .. }) = turn.filter(|turn| turn.terminates_tls()) {
-        ensure!(
-            certificates.config_for(Some(domain)).is_some(),
-            "turn.domain is `{domain}`, but neither turn.cert_file nor tls.cert_file has that name"
-        );
+    if let Some(TurnConfig { domain, .. }) = turn.filter(|turn| turn.terminates_tls())
+        && certificates.config_for(Some(domain)).is_none()
+    {
+        super::refuse_in_cluster(
+            config,
+            format!(
+                "turn.domain is `{domain}`, but neither turn.cert_file nor tls.cert_file has that name"
+            ),
+        )?;
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ use crate::api::admin::METHODS_PATH;
 use crate::api::health::STARTING;
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
-use crate::bus::Bus;
+use crate::bus::{Bus, Redis};
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
 use crate::mesh::enroll::Enrollment;
@@ -89,6 +89,7 @@ impl Member {
         start: &Start,
         bootstrap: BootstrapMode,
         port: Port,
+        redis: Option<Redis>,
         tasks: &mut Tasks,
     ) -> anyhow::Result<(
         Self,
@@ -198,7 +199,7 @@ impl Member {
             ViewerService(audience.clone()),
             forwarding.clone(),
         );
-        let bus = Bus::new(config, remote.clone(), metrics.clone())?;
+        let bus = Bus::new(config, redis, remote.clone(), metrics.clone());
         let stats = Stats::new(group.clone(), mesh.clone());
         let admin_routes = LateRoutes::new();
         let admin = once_set(admin_routes.clone(), STARTING);

@@ -77,7 +77,14 @@ pub(super) fn start(
     tasks: &mut Tasks,
 ) {
     clients.spawn(tasks, runner.clone().serve_requests().map(Ok));
-    clients.spawn(tasks, runner.bus.clone().follow_redis().map(Ok));
+    clients.spawn(
+        tasks,
+        runner
+            .bus
+            .clone()
+            .follow_redis(runner.open.clone())
+            .map(Err),
+    );
     clients.spawn(tasks, runner.clone().start_automatic_egresses().map(Ok));
     clients.spawn(tasks, runner.clone().watch_workers().map(Ok));
     if let (Some(port), Some(BusConfig::Embedded { password, .. })) = (port, &config.bus) {

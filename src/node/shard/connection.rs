@@ -307,7 +307,13 @@ struct Unmerged<'a>(&'a TcpStream);
 
 impl Write for Unmerged<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        SockRef::from(self.0).send_with_flags(bytes, libc::MSG_EOR | libc::MSG_NOSIGNAL)
+        // macOS answers `MSG_EOR` on TCP with EINVAL.
+        let end = if cfg!(target_os = "linux") {
+            libc::MSG_EOR
+        } else {
+            0
+        };
+        SockRef::from(self.0).send_with_flags(bytes, end | libc::MSG_NOSIGNAL)
     }
 
     fn flush(&mut self) -> io::Result<()> {

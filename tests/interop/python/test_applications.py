@@ -203,7 +203,6 @@ def test_livekit_config_file_and_flags_start_a_node():
     checked = cluster.cli("config", "check", str(node.config)).stdout
     assert "redis" not in checked and "port_range" not in checked
     flags = ["--config", str(node.config), "--audio.active_level", "30"]
-    assert "cluster.bootstrap_expect" in cluster.cli(*flags, "--redis-host", "redis:6379", check=False).stderr
     assert "rtc.udp_port" in cluster.cli(*flags, "--rtc.udp_prot=1", check=False).stderr
     # Start twice, to check that the node also starts from an existing data directory.
     for _ in range(2):

@@ -161,19 +161,21 @@ def test_filters_select_the_addresses_that_clients_get(host):
         host.kill()
 
 
+MEMBER = {"cluster": {"secret": CLUSTER_SECRET}}
+
+
 @pytest.mark.parametrize(
     ("settings", "parts"),
     [
-        ({"rtc": {"interfaces": {"includes": ["eth7"]}}}, ["rtc.interfaces", "exclude all addresses"]),
-        ({"redis": {"address": "redis:6379"}}, ["redis:6379", "cluster.seeds", "cluster.bootstrap_expect"]),
-        ({"keys": {KEY: "your-long-api-secret"}}, ["keys", "example secret", "generate-keys"]),
+        ({**MEMBER, "rtc": {"interfaces": {"includes": ["eth7"]}}}, ["rtc.interfaces", "exclude all addresses"]),
+        ({**MEMBER, "keys": {KEY: "your-long-api-secret"}}, ["keys", "example secret", "generate-keys"]),
         ({"cluster": {"secret": "the-cluster-secret"}}, ["cluster.secret", "example secret", "generate-keys"]),
         (
             {"cluster": {"secret": CLUSTER_SECRET, "seeds": ["10.77.0.1:7890"], "bootstrap_expect": 3}},
             ["cluster.bootstrap_expect", "is 3", "cluster.seeds"],
         ),
     ],
-    ids=["no_address", "remote_redis", "example_api_secret", "example_cluster_secret", "too_few_seeds"],
+    ids=["no_address", "example_api_secret", "example_cluster_secret", "too_few_seeds"],
 )
 def test_bad_file_fails_the_start_and_the_check(host, settings, parts):
     host.configure(**settings)

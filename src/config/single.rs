@@ -1,0 +1,233 @@
+//! Gives a single node's configuration the meaning that it has for `livekit-server`.
+//!
+//! A configuration without a cluster secret and without seeds may be LiveKit's, unchanged. It gets LiveKit's
+//! defaults, and a value that LiveKit starts with causes at most a warning. See `docs/migrating-from-livekit.md`.
+
+use flotilla_net::interfaces::wildcard;
+use serde_norway::Value;
+
+use crate::strict::{Ignored, get, set, set_default};
+use crate::{Config, ConfigError, yaml};
+
+/// Keys whose values LiveKit does not check at its start. None of them restricts access.
+const UNCHECKED: [&str; 8] = [
+    "rtc.node_ip",
+    "rtc.udp_port",
+    "rtc.port_range_start",
+    "rtc.force_tcp",
+    "rtc.stun_servers",
+    "rtc.turn_servers",
+    "webhook.urls",
+    "webhook.api_key",
+];
+
+pub(crate) fn is_single(root: &Value) -> bool {
+    let is_given = |path| {
+        get(root, path).is_some_and(|value| value.as_sequence().is_none_or(|list| !list.is_empty()))
+    };
+    !["cluster.secret", "cluster.secret_file", "cluster.seeds"]
+        .into_iter()
+        .any(is_given)
+}
+
+pub(crate) fn load(mut root: Value, mut ignored: Vec<Ignored>) -> Result<Config, ConfigError> {
+    for section in ["limit", "room", "rtc", "turn"] {
+        root.get_mut(section)
+            .into_iter()
+            .for_each(clear_negative_numbers);
+    }
+    select_keys(&mut root, &mut ignored);
+    // LiveKit's `bind_addresses` are for HTTP alone, so a proxy on loopback does not hide the media.
+    set_default(&mut root, "rtc.bind_address", wildcard().to_string().into());
+    loop {
+        select_udp_ports(&mut root);
+        match Config::from_tree(&root, ignored.clone(), true) {
+            Ok(mut config) => {
+                // Go's listener on 0.0.0.0 accepts IPv6 too, and health checks of `localhost` rely on it.
+                if config.bind_addresses.iter().any(|ip| ip.is_unspecified()) {
+                    config.bind_addresses.clear();
+                }
+                return Ok(config);
+            }
+            Err(error) => ignored.push(remove_unusable(&mut root, &error).ok_or(error)?),
+        }
+    }
+}
+
+/// LiveKit's limits and lifetimes are signed, and a negative one means the same as 0.
+fn clear_negative_numbers(value: &mut Value) {
+    match value {
+        Value::Mapping(map) => map.values_mut().for_each(clear_negative_numbers),
+        Value::Sequence(list) => list.iter_mut().for_each(clear_negative_numbers),
+        _ if value.as_i64().is_some_and(i64::is_negative) => *value = 0.into(),
+        _ => {}
+    }
+}
+
+fn select_keys(root: &mut Value, ignored: &mut Vec<Ignored>) {
+    let has_file = get(root, "key_file").is_some();
+    let Some(Value::Mapping(keys)) = root.get_mut("keys") else {
+        return;
+    };
+    let count = keys.len();
+    // Placeholders beside a key file must not become valid keys.
+    keys.retain(|key, secret| !has_file && !yaml::is_unset(key) && !yaml::is_unset(secret));
+    if keys.len() < count {
+        ignored.push(Ignored::new(
+            "keys",
+            if has_file {
+                "key_file replaces them"
+            } else {
+                "an entry lacks its key or its secret"
+            },
+        ));
+    }
+}
+
+/// Without any setting, the firewall has LiveKit's default range open.
+fn select_udp_ports(root: &mut Value) {
+    let is_given = |path| get(root, path).is_some_and(|value| value.as_u64() != Some(0));
+    if !is_given("rtc.udp_port")
+        && !is_given("rtc.port_range_start")
+        && get(root, "development").and_then(yaml::boolean) != Some(true)
+    {
+        set(root, "rtc.port_range_start", 50_000.into());
+        set(root, "rtc.port_range_end", 60_000.into());
+    }
+}
+
+/// Removes the value that has caused `error`, if LiveKit starts with it. A list keeps its other entries.
+fn remove_unusable(root: &mut Value, error: &ConfigError) -> Option<Ignored> {
+    let ConfigError::Value { path, reason } = error else {
+        return None;
+    };
+    // Another key would sign events that their receiver refuses. LiveKit does not start either.
+    let is_needed = path == "webhook.api_key"
+        && get(root, "webhook.urls")
+            .and_then(Value::as_sequence)
+            .is_some_and(|urls| !urls.is_empty());
+    if is_needed || !UNCHECKED.contains(&&**path) {
+        return None;
+    }
+    let before = root.clone();
+    let mut name = path.clone();
+    let mut rest = Value::Null;
+    if let Some(Value::Sequence(entries)) = get(&before, path) {
+        let at = entries.iter().position(|entry| {
+            set(root, path, vec![entry.clone()].into());
+            matches!(Config::from_tree(root, Vec::new(), true), Err(ConfigError::Value { path: cause, .. }) if cause == *path)
+        })?;
+        name = format!("an entry of {path}");
+        rest = [&entries[..at], &entries[at + 1..]].concat().into();
+    }
+    set(root, path, rest);
+    if path == "rtc.port_range_start" {
+        set(root, "rtc.port_range_end", Value::Null);
+    }
+    (*root != before).then(|| Ignored::new(name, reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: &str = "\ncluster: {secret: sixteen-or-more-letters}";
+
+    fn load(text: &str) -> Result<Config, ConfigError> {
+        Config::load_with_defaults(&[], None, Some(text), &[], |_| None)
+    }
+
+    #[test]
+    fn value_that_livekit_does_not_check_warns_on_a_single_node_and_fails_in_a_cluster() {
+        for (text, key) in [
+            ("rtc: {node_ip: host.docker.internal}", "rtc.node_ip"),
+            ("rtc: {port_range_start: 40000}", "rtc.port_range_start"),
+            (
+                "rtc: {udp_port: 7882, port_range_end: 40000}",
+                "rtc.port_range_start",
+            ),
+            ("rtc: {force_tcp: true, tcp_port: 0}", "rtc.force_tcp"),
+            (
+                "rtc: {stun_servers: ['stun:a.example:3478']}",
+                "rtc.stun_servers",
+            ),
+            (
+                "rtc: {turn_servers: [{host: a.example}]}",
+                "rtc.turn_servers",
+            ),
+            ("webhook: {urls: ['${HOOK}']}", "webhook.urls"),
+            (
+                "keys: {a: a-secret}\nwebhook: {api_key: b, urls: []}",
+                "webhook.api_key",
+            ),
+            ("keys: {a: a-secret, b: }", "keys"),
+        ] {
+            let ignored = load(text).expect(text).ignored;
+            assert!(
+                matches!(&ignored[..], [one] if one.path.ends_with(key)),
+                "{ignored:?}"
+            );
+            load(&format!("{text}{CLUSTER}")).expect_err(text);
+        }
+        let config = load("webhook: {urls: [x, 'http://a.example', '']}").expect("is valid");
+        assert_eq!(config.services.webhooks.all.len(), 1);
+    }
+
+    #[test]
+    fn single_node_keeps_the_refusals_that_protect_it() {
+        for text in [
+            "room: {auto_create: never}",
+            "room: {auto_creat: false}",
+            "admin: {token: ''}",
+            "cluster: {secret: ''}",
+            "prometheus: {username: me, password: ''}",
+            "keys: {a: a-secret}\nwebhook: {api_key: b, urls: ['http://a']}",
+        ] {
+            load(text).expect_err(text);
+        }
+        for secret in ["x", "change-me-to-a-long-random-secret"] {
+            let config = load(&format!("keys: {{a: {secret}}}")).expect(secret);
+            config.check_public(&[[10, 0, 0, 1].into()]).expect(secret);
+            config
+                .check_public(&[[1, 2, 3, 4].into()])
+                .expect_err(secret);
+        }
+    }
+
+    #[test]
+    fn single_node_has_the_defaults_of_livekit() {
+        for (text, port) in [
+            ("", 50000),
+            ("rtc: {udp_port: 0}", 50000),
+            ("development: yes", 7882),
+            (CLUSTER, 7882),
+        ] {
+            assert_eq!(load(text).expect(text).udp_port, port, "{text}");
+        }
+        let config = load("bind_addresses: [localhost]").expect("is valid");
+        assert!(config.bind_addresses[0].is_loopback() && config.media_ips[0].is_unspecified());
+    }
+
+    #[test]
+    fn scalars_have_the_type_that_their_key_needs() {
+        let text = "region: 1\nkey_file: ''\nturn:\nrtc: {<<: {tcp_port: 7_000}, stun_servers: , node_ip: ''}\n\
+            room: {auto_create: no, empty_timeout: 1e+06}\nlimit: {max_room_name_length: -1}\n\
+            prometheus: {port: 0, username: '', password: ''}\n---\nanother: document";
+        let config = load(text).expect("is valid");
+        assert_eq!(
+            (&*config.region, config.connectivity.tcp_port),
+            ("1", Some(7000))
+        );
+        assert_eq!(
+            (
+                config.cluster.room.auto_create,
+                config.cluster.room.empty_timeout
+            ),
+            (false, 1_000_000)
+        );
+        assert_eq!(
+            (config.prometheus_port, config.prometheus_auth),
+            (None, None)
+        );
+    }
+}

@@ -1,0 +1,194 @@
+"""A single node in the place of `livekit-server`: Redis, `--dev`, folders, users, and the requests that Go accepts."""
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+from backend import signed
+from cluster import Cluster, binary, free_port
+from livekit import api
+from media import Client, together, token, until
+from redis_servers import Redis
+
+OWN_SECRET = "a-secret-that-only-this-test-knows"
+
+
+class Server:
+    """A process with LiveKit's command line, and none of Flotilla's keys."""
+
+    def __init__(self, folder, flags, settings, cwd, environment):
+        self.port = free_port()
+        self.log = folder / f"{self.port}.log"
+        rtc = {"udp_port": free_port(socket.SOCK_DGRAM), "tcp_port": free_port(), "node_ip": "127.0.0.1"}
+        body = json.dumps({"port": self.port, "keys": {"devkey": "secret"}, "rtc": rtc, **settings})
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(
+                [binary(), *flags],
+                cwd=cwd or tempfile.mkdtemp(dir=folder),
+                env={**os.environ, "TMPDIR": str(folder), "LIVEKIT_CONFIG": body, **environment},
+                stdout=log,
+                stderr=log,
+            )
+
+    def wait_for(self, text="node is up"):
+        Cluster.wait(lambda: text in self.log.read_text() or self.process.poll() is not None, 30, text)
+        assert text in self.log.read_text(), self.log.read_text()
+        return self
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def accepts(self, key, secret):
+        jwt = api.AccessToken(key, secret).with_identity("a").with_grants(api.VideoGrants(room_join=True, room="a")).to_jwt()
+        return status(self.port, f"GET /rtc/validate?access_token={jwt} HTTP/1.0\r\n\r\n") == 200
+
+
+@pytest.fixture
+def start():
+    # A node that has left root cannot enter pytest's folders.
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+        os.chmod(folder, 0o1777)
+
+        def start_server(*flags, cwd=None, environment=None, **settings):
+            server = Server(Path(folder), flags, settings, cwd, environment or {})
+            stack.callback(server.kill)
+            return server
+
+        start_server.folder = Path(folder)
+        yield start_server
+
+
+def status(port, request, host="127.0.0.1", closes=False):
+    with socket.create_connection((host, port), 20) as connection:
+        connection.sendall(request.encode())
+        if closes:
+            connection.shutdown(socket.SHUT_WR)
+        return int(connection.recv(1000)[9:12])
+
+
+def upgrade(path="/rtc", query="", version="1.1", headers="Connection: upgrade\r\nUpgrade: websocket\r\n"):
+    jwt = signed(video={"agent": True}) if path == "/agent" else token("call", os.urandom(4).hex())
+    key = "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA=="
+    return f"GET {path}?access_token={jwt}{query} HTTP/{version}\r\nHost: a\r\n{headers}{key}\r\n\r\n"
+
+
+def test_second_single_node_on_one_redis_stops_and_a_replacement_starts(start, tmp_path):
+    with contextlib.closing(Redis(tmp_path)) as servers:
+        redis = servers.single()
+        first = start(redis=redis).wait_for()
+        second = start(redis=redis).wait_for("cluster.seeds")
+        assert second.process.wait(30) == 1
+
+        separate = start(redis={**redis, "db": 1}).wait_for()
+        assert first.accepts("devkey", "secret")
+        first.kill()
+        replacement = start(redis=redis).wait_for()
+
+        # Nodes that start while Redis is down find each other when it returns.
+        servers.close()
+        late = start(redis=redis).wait_for()
+        servers.servers[0].start()
+        assert late.wait_for("cluster.seeds").process.wait(30) == 1
+        assert replacement.accepts("devkey", "secret") and separate.accepts("devkey", "secret")
+
+
+def test_development_node_serves_other_addresses_only_with_its_own_keys_and_without_the_demo(start):
+    demo = "GET /demo/api/session?room=a&identity=a HTTP/1.0\r\n\r\n"
+    server = start("--dev", keys={"own": OWN_SECRET}).wait_for()
+    assert server.accepts("own", OWN_SECRET) and not server.accepts("devkey", "secret")
+    assert [status(server.port, demo, host) for host in ("127.0.0.1", "127.0.0.2")] == [404, 404]
+    assert "admin port  127.0.0.1:" in server.log.read_text()
+
+    server = start(keys=None, development=True).wait_for()
+    assert server.accepts("devkey", "secret") and status(server.port, demo) == 200
+    with pytest.raises(ConnectionRefusedError):
+        status(server.port, demo, "127.0.0.2")
+
+
+def test_node_without_a_writable_folder_warns_and_removes_its_temporary_state(start):
+    server = start(cwd="/proc").wait_for("state is temporary").wait_for()
+    assert list(start.folder.glob("flotilla-*/data/node.json"))
+    server.process.terminate()
+    assert server.process.wait(30) == 0 and not list(start.folder.glob("flotilla-*"))
+    assert start(cluster={"data_dir": "/proc/data"}).wait_for("cluster.data_dir").process.wait(30) == 1
+
+
+def test_node_reads_a_private_key_file_and_then_leaves_root(start, tmp_path):
+    keys = tmp_path / "keys"
+    keys.touch(0o600)
+    keys.write_text(f"own: {OWN_SECRET}")
+    # The first start leaves files that belong to root.
+    for user, region in (("0", "first"), ("10001", "second")):
+        environment = {"FLOTILLA_UID": user, "FLOTILLA_HOME": str(start.folder)}
+        server = start(key_file=str(keys), region=region, environment=environment).wait_for()
+        assert server.accepts("own", OWN_SECRET) and not server.accepts("devkey", "secret")
+        assert "\t".join(["Uid:", *[user] * 4]) in Path(f"/proc/{server.process.pid}/status").read_text()
+        assert (start.folder / "flotilla-data/dtls.pem").stat().st_uid == int(user)
+        server.kill()
+
+
+def test_changed_key_file_applies_without_a_signal_and_systemd_hears_of_the_start(start):
+    keys = start.folder / "keys"
+    keys.write_text(f"old: {OWN_SECRET}")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(start.folder / "notify"))
+        systemd.settimeout(30)
+        environment = {"NOTIFY_SOCKET": systemd.getsockname()}
+        assert start(prot=1, environment=environment).process.wait(30) == 78
+        server = start(key_file=str(keys), environment=environment).wait_for()
+        assert systemd.recv(1000).startswith(b"READY=1")
+    keys.write_text(f"new: {OWN_SECRET}")
+    server.wait_for("reloaded the API keys")
+    assert server.accepts("new", OWN_SECRET) and not server.accepts("old", OWN_SECRET)
+
+
+def test_requests_that_livekit_accepts_are_accepted_and_a_refused_upgrade_is_logged(start):
+    server = start(limit={"commit_delay": "0s"}).wait_for()
+    assert status(server.port, "GET / HTTP/1.0\n\n", closes=True) == 200
+    assert status(server.port, "OPTIONS * HTTP/1.0\r\n\r\n") == 200
+    lists = "Connection: keep-alive\r\nConnection: Upgrade\r\nUpgrade: h2c, WebSocket\r\n"
+    for path in ("/rtc", "/agent"):
+        for change in (
+            {"version": "1.0"},
+            {"headers": lists + "X-Hop: 1\r\n" * 200},
+            {"query": '&device_model=Tablet+10"&os=100%&access_token=second'},
+        ):
+            assert status(server.port, upgrade(path, **change)) == 101, (path, change)
+        assert status(server.port, upgrade(path, headers="")) == 404
+    assert status(server.port, upgrade("/prefix/rtc")) == 404
+    server.wait_for("a proxy must remove its prefix")
+    assert server.log.read_text().count("a proxy must pass the headers") == 2
+
+
+@pytest.mark.long
+def test_clients_and_workers_connect_through_nginx_with_its_default_http_version(tmp_path):
+    ports = [free_port() for _ in range(2)]
+
+    async def call():
+        # The room is on one node, so the other forwards two of the clients.
+        clients = [Client(f"ws://127.0.0.1:{port}/sfu", "call", f"{port}-{single}") for single in "01" for port in ports]
+        async with together(*clients[:2], single=False), together(*clients[2:], single=True):
+            await clients[0].publish_tone(440)
+            await until(lambda: all(one.hears(f"{ports[0]}-0", 440) for one in clients[1:]), 30, "all hear the tone")
+
+    with Cluster.running(nodes=2) as cluster:
+        headers = 'proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection "upgrade";'
+        servers = "".join(
+            f"server {{ listen 127.0.0.1:{port}; location / {{ {headers} rewrite ^/sfu(.*) $1 break; proxy_pass http://127.0.0.1:{node.port}; }} }}"
+            for port, node in zip(ports, cluster.nodes)
+        )
+        (tmp_path / "nginx.conf").write_text(f"daemon off; pid pid; events {{}} http {{ access_log off; {servers} }}")
+        with subprocess.Popen(["nginx", "-e", "stderr", "-p", tmp_path, "-c", "nginx.conf"]) as nginx:
+            try:
+                cluster.wait((tmp_path / "pid").exists, 20, "nginx listens")
+                assert status(ports[0], upgrade("/agent")) == 101
+                asyncio.run(call())
+            finally:
+                nginx.terminate()
