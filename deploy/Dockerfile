@@ -15,18 +15,18 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     && strip --strip-all -o /flotilla target/release/flotilla
 
 FROM debian:bookworm-slim
-# Webhooks over HTTPS need the CA certificates.
+# Webhooks over HTTPS need the CA certificates. Health checks and scripts for LiveKit's image expect BusyBox.
+# Any user may create its private data directory in the volume.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates \
+    && apt-get install --yes --no-install-recommends busybox ca-certificates \
     && rm -rf /var/lib/apt/lists/* \
+    && for name in $(busybox --list); do command -v "$name" >/dev/null || ln -s /bin/busybox "/bin/$name"; done \
+    && ln -s /usr/bin/flotilla /livekit-server && ln -s flotilla /usr/bin/livekit-server \
     && useradd --uid 10001 --user-group --no-create-home --shell /usr/sbin/nologin flotilla \
-    && install --directory --owner flotilla --group flotilla --mode 700 /var/lib/flotilla
+    && install --directory --mode 1777 /var/lib/flotilla
 COPY --from=program /flotilla /usr/bin/flotilla
-# Kubernetes can verify `runAsNonRoot` only for a numeric user.
-USER 10001:10001
-# The default `cluster.data_dir` is relative, so it is inside the volume.
-WORKDIR /var/lib/flotilla
+# As LiveKit's, this image starts as root in `/`. A node reads its files, opens its ports, and changes to this user.
+ENV FLOTILLA_UID=10001 FLOTILLA_HOME=/var/lib/flotilla
 VOLUME /var/lib/flotilla
-EXPOSE 7880/tcp 7881/tcp 7882-7945/udp 7890/tcp
+EXPOSE 7880/tcp 7881/tcp 7882/udp
 ENTRYPOINT ["flotilla"]
-CMD ["start", "--config", "/etc/flotilla/flotilla.yaml"]

@@ -6,6 +6,9 @@ x-environment: &environment
   FLOTILLA_CLUSTER_SECRET: ${CLUSTER_SECRET:?set it in .env}
   FLOTILLA_CLUSTER_SEEDS: n1:7890,n2:7890,n3:7890
   FLOTILLA_CLUSTER_BOOTSTRAP_EXPECT: 3
+  # The console's token is the API secret. Only this host reaches the consoles, at ports 7891 to 7893.
+  FLOTILLA_ADMIN_BIND: 0.0.0.0:7891
+  FLOTILLA_ADMIN_TOKEN: ${API_SECRET}
   FLOTILLA_RTC_NODE_IP: ${HOST_IP:?set it in .env to the address at which clients reach this host}
   # The bus is not published. A worker has the API secret anyway, so that is its password.
   FLOTILLA_WORKER_BUS_BIND: 0.0.0.0:6379
@@ -20,6 +23,7 @@ x-node: &node
   restart: unless-stopped
   # A stop takes up to `drain.timeout` (30 s) and ten more seconds.
   stop_grace_period: 45s
+  user: 10001:10001
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -52,7 +56,7 @@ services:
       FLOTILLA_CLUSTER_ADVERTISE: n1:7890
       FLOTILLA_RTC_UDP_PORT: 7882-7897
       FLOTILLA_RTC_TCP_PORT: 7882
-    ports: ["7882-7897:7882-7897/udp", "7882:7882/tcp"]
+    ports: ["7882-7897:7882-7897/udp", "7882:7882/tcp", "127.0.0.1:7891:7891"]
     volumes: ["n1:/var/lib/flotilla"]
   n2:
     <<: *node
@@ -61,7 +65,7 @@ services:
       FLOTILLA_CLUSTER_ADVERTISE: n2:7890
       FLOTILLA_RTC_UDP_PORT: 7898-7913
       FLOTILLA_RTC_TCP_PORT: 7883
-    ports: ["7898-7913:7898-7913/udp", "7883:7883/tcp"]
+    ports: ["7898-7913:7898-7913/udp", "7883:7883/tcp", "127.0.0.1:7892:7891"]
     volumes: ["n2:/var/lib/flotilla"]
   n3:
     <<: *node
@@ -70,7 +74,7 @@ services:
       FLOTILLA_CLUSTER_ADVERTISE: n3:7890
       FLOTILLA_RTC_UDP_PORT: 7914-7929
       FLOTILLA_RTC_TCP_PORT: 7884
-    ports: ["7914-7929:7914-7929/udp", "7884:7884/tcp"]
+    ports: ["7914-7929:7914-7929/udp", "7884:7884/tcp", "127.0.0.1:7893:7891"]
     volumes: ["n3:/var/lib/flotilla"]
   balancer:
     image: caddy:2

@@ -16,6 +16,7 @@ install -D "$binary" "$root/usr/bin/flotilla"
 if [[ $generator ]]; then install "$generator" "$root/usr/bin/flotilla-load"; fi
 install -D -m 644 -t "$root/etc/flotilla" flotilla.yaml
 install -D -m 644 -t "$root/lib/systemd/system" flotilla.service
+install -D -m 644 sysctl.conf "$root/usr/lib/sysctl.d/10-flotilla.conf"
 install -D -m 644 ../../LICENSE "$root/usr/share/doc/flotilla/copyright"
 install -D -m 644 -t "$root/usr/share/doc/flotilla/examples" ../balancers/*
 install -D -t "$root/DEBIAN" postinst prerm postrm
