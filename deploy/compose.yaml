@@ -46,7 +46,7 @@ x-worker-environment: &worker-environment
   LIVEKIT_API_SECRET: ${API_SECRET}
   LIVEKIT_WS_URL: ws://balancer:7880
 
-# The nodes share the host's address, so each has its own media ports: one per core, for up to 16 cores.
+# The nodes share the host's address, so each has its own media ports.
 services:
   n1:
     <<: *node
@@ -54,27 +54,27 @@ services:
     environment:
       <<: *environment
       FLOTILLA_CLUSTER_ADVERTISE: n1:7890
-      FLOTILLA_RTC_UDP_PORT: 7882-7897
+      FLOTILLA_RTC_UDP_PORT: 7882
       FLOTILLA_RTC_TCP_PORT: 7882
-    ports: ["7882-7897:7882-7897/udp", "7882:7882/tcp", "127.0.0.1:7891:7891"]
+    ports: ["7882:7882/udp", "7882:7882/tcp", "127.0.0.1:7891:7891"]
     volumes: ["n1:/var/lib/flotilla"]
   n2:
     <<: *node
     environment:
       <<: *environment
       FLOTILLA_CLUSTER_ADVERTISE: n2:7890
-      FLOTILLA_RTC_UDP_PORT: 7898-7913
+      FLOTILLA_RTC_UDP_PORT: 7898
       FLOTILLA_RTC_TCP_PORT: 7883
-    ports: ["7898-7913:7898-7913/udp", "7883:7883/tcp", "127.0.0.1:7892:7891"]
+    ports: ["7898:7898/udp", "7883:7883/tcp", "127.0.0.1:7892:7891"]
     volumes: ["n2:/var/lib/flotilla"]
   n3:
     <<: *node
     environment:
       <<: *environment
       FLOTILLA_CLUSTER_ADVERTISE: n3:7890
-      FLOTILLA_RTC_UDP_PORT: 7914-7929
+      FLOTILLA_RTC_UDP_PORT: 7914
       FLOTILLA_RTC_TCP_PORT: 7884
-    ports: ["7914-7929:7914-7929/udp", "7884:7884/tcp", "127.0.0.1:7893:7891"]
+    ports: ["7914:7914/udp", "7884:7884/tcp", "127.0.0.1:7893:7891"]
     volumes: ["n3:/var/lib/flotilla"]
   balancer:
     image: caddy:2

@@ -81,7 +81,7 @@ pub struct Node {
     pub id: u64,
     /// Base URL for HTTP and WebSocket.
     pub url: String,
-    /// UDP port of the first shard. Further shards use consecutive ports.
+    /// The UDP port of media.
     pub udp_port: u16,
     spec: NodeSpec,
     cluster_address: String,
@@ -106,8 +106,7 @@ impl Node {
         let (port, cluster, admin, udp) = if spec.namespace.is_some() {
             (7880, 7890, 7891, 7882)
         } else {
-            let shards = settings.pointer("/rtc/shards").and_then(Value::as_u64);
-            let udp = free_udp(u16::try_from(shards.unwrap_or(1))?)?;
+            let udp = free_udp(1)?;
             (free_tcp()?, free_tcp()?, free_tcp()?, udp)
         };
         let address = spec.address;
@@ -119,7 +118,7 @@ impl Node {
             "bind_addresses": [address],
             "keys": { KEY: SECRET },
             "region": spec.region,
-            "rtc": { "udp_port": udp, "node_ip": address },
+            "rtc": { "udp_port": udp, "shards": 2, "node_ip": address },
             "cluster": {
                 "name": "test",
                 "node_id": id,

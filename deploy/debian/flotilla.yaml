@@ -1,8 +1,7 @@
 # All nodes use the same files in this folder. `flotilla config-reference` describes every key.
 key_file: /etc/flotilla/keys.yaml
 rtc:
-  # A node uses one port per core.
-  udp_port: 7882-7945
+  udp_port: 7882
   # Behind NAT, as on most cloud machines, find the public address by STUN:
   # use_external_ip: true
 cluster:

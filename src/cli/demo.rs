@@ -25,7 +25,7 @@ use crate::commands::{print, runtime};
 /// Number of nodes in a single-region demo.
 const NODES: u16 = 3;
 const REGIONS: [&str; 5] = ["fra", "nyc", "sin", "syd", "gru"];
-/// Shards per demo node. Each shard uses one UDP port.
+/// Shards per demo node. The nodes share one machine.
 const SHARDS: u16 = 1;
 /// Delay before a killed node restarts, long enough to observe the failover.
 const RESTART_AFTER: Duration = Duration::from_secs(5);
@@ -345,12 +345,12 @@ impl Ports {
             http: take(nodes, is_tcp_free)?,
             cluster: take(nodes, is_tcp_free)?,
             admin: take(nodes, is_tcp_free)?,
-            udp: take(nodes * SHARDS, is_udp_free)?,
+            udp: take(nodes, is_udp_free)?,
             ice_tcp: take(nodes, |port| {
                 std::net::TcpListener::bind(("0.0.0.0", port)).is_ok()
             })?,
             delayed_cluster: take(delayed, is_tcp_free)?,
-            delayed_udp: take(delayed * SHARDS, is_udp_free)?,
+            delayed_udp: take(delayed, is_udp_free)?,
         })
     }
 
@@ -391,7 +391,7 @@ fn configuration(
         "keys": { DEV_KEY: DEV_SECRET },
         "logging": { "level": args.log_level },
         "rtc": {
-            "udp_port": ports.udp[index * usize::from(SHARDS)],
+            "udp_port": ports.udp[index ],
             "tcp_port": ports.ice_tcp[index],
             "bind_address": "0.0.0.0",
             "enable_loopback_candidate": true,
@@ -421,7 +421,7 @@ fn configuration(
         let cluster = &mut text["cluster"];
         cluster["region"] = json!(REGIONS[index]);
         cluster["advertise"] = json!(format!("127.0.0.1:{}", ports.delayed_cluster[index]));
-        cluster["relay_port"] = json!(ports.delayed_udp[index * usize::from(SHARDS)]);
+        cluster["relay_port"] = json!(ports.delayed_udp[index]);
     }
     text
 }

@@ -7,7 +7,7 @@ use flotilla_net::network::Network;
 use serde::Deserialize;
 
 use super::ConfigError;
-use super::shards::SHARDS_MAX;
+
 use super::value::{Period, PortRange};
 
 /// The servers that `rtc.use_external_ip` asks if `rtc.stun_servers` is empty, as in LiveKit.
@@ -22,7 +22,7 @@ const DEFAULT_STUN_SERVERS: [&str; 3] = [
 pub struct AddressConfig {
     /// Set if the node asks STUN servers for its public address.
     pub external_ip: Option<ExternalIp>,
-    /// The UDP ports that the firewall has open, if they come from `rtc.port_range_*`. A shard skips
+    /// The UDP ports that the firewall has open, if they come from `rtc.port_range_*`. The node skips
     /// the ports of this range that are in use.
     pub udp_range: Option<(u16, u16)>,
     interfaces: Filter<String>,
@@ -92,12 +92,9 @@ struct Rtc {
 }
 
 impl AddressConfig {
-    /// Also returns the UDP ports of media. As in LiveKit, a port range overrides `rtc.udp_port`,
+    /// Also returns the UDP port of media. As in LiveKit, a port range overrides `rtc.udp_port`,
     /// unless that port is inside the range.
-    pub(crate) fn new(
-        AddressFile { rtc }: AddressFile,
-        development: bool,
-    ) -> Result<(Self, PortRange), ConfigError> {
+    pub(crate) fn new(AddressFile { rtc }: AddressFile) -> Result<(Self, u16), ConfigError> {
         let first = rtc.port_range_start;
         let last = rtc.port_range_end;
         if (first == 0) != (last == 0) || first > last {
@@ -108,16 +105,10 @@ impl AddressConfig {
             |udp: PortRange| first <= udp.first && udp.last.unwrap_or(udp.first) <= last;
         let udp_range =
             (first != 0 && !rtc.udp_port.is_some_and(is_inside)).then_some((first, last));
-        let udp = match udp_range {
-            Some((first, last)) => PortRange {
-                first,
-                last: Some(last),
-            },
-            None => rtc.udp_port.unwrap_or(PortRange {
-                first: 7882,
-                // LiveKit's development mode has one port, so its containers publish only that.
-                last: (!development).then_some(7882 + SHARDS_MAX - 1),
-            }),
+        let udp = if udp_range.is_some() {
+            first
+        } else {
+            rtc.udp_port.map_or(7882, |ports| ports.first)
         };
         let period = |given: Option<Period>, default_ms| {
             let given = given.map(|period| period.0).filter(|one| !one.is_zero());
@@ -164,25 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn node_takes_a_port_per_core_unless_it_is_given_one_or_is_for_development() {
+    fn node_has_one_port_and_a_shard_per_core() {
         let cores = std::thread::available_parallelism()
             .map_or(1, usize::from)
             .min(64);
-        let development =
-            Config::load(None, Some("development: true"), &[], |_| None).expect("is valid");
-        for (config, ports, warns) in [
-            (load(""), cores, false),
-            (load("udp_port: 7882"), 1, cores > 1),
-            (development, 1, false),
-        ] {
-            assert!(
-                config
-                    .media_bind()
-                    .iter()
-                    .map(|one| one.port())
-                    .eq((7882..).take(ports))
-            );
-            assert_eq!(config.shards_warning().is_some(), warns);
+        for rtc in ["", "udp_port: 7882", "udp_port: 7882-7945"] {
+            let config = load(rtc);
+            assert_eq!((config.udp_port, config.shards.into()), (7882, cores));
         }
     }
 

@@ -113,7 +113,7 @@ const KEYS: &[Key] = &[
         "bind_addresses",
         "list of IP addresses",
         "[] (all interfaces, IPv4 and IPv6)",
-        "Addresses that HTTP and media listen on.",
+        "Addresses that HTTP listens on. In a cluster, media uses them too.",
     )),
     node(
         "shared_port",
@@ -131,13 +131,13 @@ const KEYS: &[Key] = &[
         "keys",
         "map: API key → secret",
         "{}",
-        "API keys. Secrets have 6 characters or more, and 16 or more on a node with a public address; `development` accepts any. The first key signs refreshed tokens. Give the same keys to all nodes; SIGHUP reloads them; operations.md explains how to rotate a key.",
+        "API keys. Secrets have 16 characters or more on a node with a public address, and 6 or more in a cluster; `development` accepts any. The first key signs refreshed tokens. Give the same keys to all nodes; SIGHUP reloads them; operations.md explains how to rotate a key.",
     )),
     node(
         "key_file",
         "path",
         "none",
-        "YAML file with a map as in `keys`. A separate file can have stricter permissions.",
+        "YAML file with a map as in `keys`. A node applies a change within 4 s. On a single node it replaces `keys`, and in a cluster it adds to them.",
     ),
     node(
         "region",
@@ -203,8 +203,8 @@ const KEYS: &[Key] = &[
     node(
         "rtc.udp_port",
         "port, or \"first-last\"",
-        "7882-7945",
-        "UDP ports of media. A node takes one per core, from the first on. With `development`, the default is 7882 alone. Clients and the other nodes' relays must reach all that it takes.",
+        "7882",
+        "The UDP port of media. Of a range, a node takes only the first. Clients and the other nodes' relays must reach it. Without any port setting, a single node takes LiveKit's default: 50000, or 7882 with `development`.",
     ),
     node(
         "rtc.tcp_port",
@@ -227,7 +227,7 @@ const KEYS: &[Key] = &[
     node(
         "rtc.bind_address",
         "IP address",
-        "`bind_addresses`",
+        "`bind_addresses`; on a single node, all interfaces",
         "Address that media listens on, where it differs from HTTP's.",
     ),
     node(
@@ -299,8 +299,8 @@ const KEYS: &[Key] = &[
     node(
         "rtc.shards",
         "number, 1 to 64",
-        "one per core, as far as `udp_port` has ports",
-        "Media threads, each with its own UDP port. Nodes may differ.",
+        "one per core",
+        "Media threads. They share the UDP port. Nodes may differ.",
     ),
     node(
         "rtc.read_interval",
@@ -594,7 +594,7 @@ const KEYS: &[Key] = &[
         "cluster.data_dir",
         "path",
         "\"flotilla-data\"",
-        "Folder for the Raft log, snapshots and the cluster certificate. The node cannot recover without it. Never share it between nodes.",
+        "Folder for the Raft log, snapshots and the cluster certificate. The node cannot recover without it. Never share it between nodes. A relative path starts in `$FLOTILLA_HOME`, if that is set.",
     ),
     node(
         "cluster.bind",
@@ -618,7 +618,7 @@ const KEYS: &[Key] = &[
         "cluster.relay_port",
         "port",
         "`rtc.udp_port`",
-        "First port at `cluster.relay_ip`, if a NAT between the nodes changes the ports.",
+        "The port at `cluster.relay_ip`, if a NAT between the nodes changes the ports.",
     ),
     node(
         "cluster.client_url",
@@ -629,7 +629,7 @@ const KEYS: &[Key] = &[
     node(
         "cluster.secret",
         "text, 16 characters or more",
-        "none (only `dev` works without)",
+        "none (a single node needs none)",
         "Secret shared by all nodes. The certificates for TLS between nodes and the relay keys are derived from it. It grants full access to the cluster.",
     ),
     node(
@@ -821,7 +821,7 @@ const KEYS: &[Key] = &[
     node(
         "demo.enabled",
         "true or false",
-        "false (true with `dev` and `demo`)",
+        "false (true with `demo`, and with `dev` unless it has its own keys)",
         "Serve the demo page, which issues tokens without authentication. Never enable it on a public server.",
     ),
     node(

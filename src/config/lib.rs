@@ -41,7 +41,7 @@ pub use limit::{LimitConfig, NodeLimits};
 pub use region::RegionConfig;
 pub use room::{PlayoutDelayConfig, RoomConfig};
 pub use services::{Services, Webhooks};
-pub use shards::Shards;
+
 pub use value::parse_duration;
 
 use flotilla_net::interfaces::wildcard;
@@ -190,15 +190,15 @@ pub struct Config {
     pub prometheus_port: Option<u16>,
     /// User and password of the metrics port.
     pub prometheus_auth: Option<(String, Secret)>,
-    /// The media threads.
-    pub shards: Shards,
+    /// The number of media threads.
+    pub shards: u16,
     /// Minimum time between two reads of a busy shard.
     pub read_interval: Duration,
     /// How long a publisher's audio waits behind a lost packet.
     pub audio_repair_wait: Duration,
     /// Whether subscribers with bursty loss get delayed copies of their audio.
     pub has_audio_copies: bool,
-    /// UDP media port of the first shard. Further shards use the following ports.
+    /// The UDP port of media, which all shards share.
     pub udp_port: u16,
     /// Addresses that media listens on; at least one.
     pub media_ips: Vec<IpAddr>,
@@ -224,7 +224,7 @@ pub struct Config {
     pub cluster_advertise: Option<String>,
     /// Address to which other nodes relay media.
     pub relay_ip: Option<IpAddr>,
-    /// UDP port of the first shard at `relay_ip`.
+    /// The UDP port at `relay_ip`.
     pub relay_port: Option<u16>,
     /// URL at which clients reach this node.
     pub client_url: Option<String>,
@@ -369,7 +369,7 @@ impl Config {
         let connectivity = Connectivity::new(yaml::deserialize(root)?)?;
         let enabled_codecs = codecs::enabled(yaml::deserialize(root)?, &mut ignored);
         let file: File = yaml::deserialize(root)?;
-        let (addresses, udp) = AddressConfig::new(yaml::deserialize(root)?, file.development)?;
+        let (addresses, udp_port) = AddressConfig::new(yaml::deserialize(root)?)?;
         let bus = BusConfig::new(yaml::deserialize(root)?)?;
 
         let services = yaml::deserialize(root)?;
@@ -385,8 +385,7 @@ impl Config {
             keys.extend(parse_keys(&map)?);
         }
         discovery::check_seeds(&file.cluster.seeds, file.cluster.bootstrap_expect)?;
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let shards = Shards::choose(file.rtc.shards, udp, cores)?;
+        let shards = shards::count(file.rtc.shards)?;
         let mut cluster = parse_cluster(&file)?;
         room.apply(&mut cluster.limit);
         let secret =
@@ -484,7 +483,7 @@ impl Config {
             read_interval: shards::read_interval(file.rtc.read_interval)?,
             audio_repair_wait,
             has_audio_copies: file.rtc.audio_copies.unwrap_or(true),
-            udp_port: udp.first,
+            udp_port,
             node_ips: file.rtc.node_ip.0,
             addresses,
             has_standby_candidate: file.rtc.standby_candidate.unwrap_or(true),
@@ -547,30 +546,6 @@ impl Config {
             cluster,
             ignored,
         })
-    }
-
-    /// UDP addresses that the shards bind, in shard order.
-    #[must_use]
-    pub fn media_bind(&self) -> Vec<SocketAddr> {
-        (0..self.shards.count)
-            .map(|shard| {
-                let port = match self.udp_port {
-                    0 => 0,
-                    first => first + shard,
-                };
-                SocketAddr::new(self.media_ips[0], port)
-            })
-            .collect()
-    }
-
-    /// Returns the warning for a node whose UDP ports leave cores without a shard.
-    #[must_use]
-    pub fn shards_warning(&self) -> Option<String> {
-        if self.development {
-            None
-        } else {
-            self.shards.warning(self.udp_port)
-        }
     }
 
     /// The secret of one API key.

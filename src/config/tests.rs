@@ -86,10 +86,6 @@ fn invalid_value_is_reported_with_its_config_key() {
         ("room:\n  enabled_codecs: [vp8]\n", "must be a map of keys"),
         ("rtc:\n  shards: 0\n", "`rtc.shards`"),
         ("rtc:\n  udp_port: 70000\n", "`rtc.udp_port`"),
-        (
-            "rtc:\n  udp_port: 7882-7883\n  shards: 4\n",
-            "4 consecutive ports",
-        ),
         ("cluster:\n  voters: 2\n", "1, 3, 5 or 7"),
         ("cluster:\n  heartbeat: 50\n", "`cluster.heartbeat`"),
         ("cluster:\n  heartbeat: 100ms\n", "twice"),

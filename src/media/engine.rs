@@ -9,6 +9,7 @@
 
 mod addresses;
 mod commands;
+mod flows;
 mod output;
 pub(crate) mod peer;
 mod recorders;

@@ -54,6 +54,7 @@ mod contain;
 pub mod discard;
 pub mod engine;
 pub mod event;
+pub mod flow;
 pub mod forward;
 pub mod framing;
 pub mod id;

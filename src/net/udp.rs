@@ -6,6 +6,7 @@
 
 #[cfg(target_os = "linux")]
 mod group;
+mod port;
 #[cfg(target_os = "linux")]
 mod receive;
 #[cfg(target_os = "linux")]
@@ -26,6 +27,8 @@ use std::time::{Duration, SystemTime};
 use flotilla_media::path::{Local, PathKind};
 use flotilla_media::transmit::TransmitQueue;
 use socket2::{Domain, Protocol, Socket as RawSocket, Type};
+
+pub use port::{ShardSockets, SharedPort, Steering};
 
 /// Buffer size for unbatched receives. Media packets stay below the 1,500-byte MTU.
 const DATAGRAM_BYTES_MAX: usize = 2048;
@@ -116,53 +119,6 @@ impl Socket {
         Self::bind_with(address, Offload::Segments)
     }
 
-    /// Sets `SO_REUSEADDR`, so that secondary sockets can bind specific addresses on this wildcard
-    /// socket's port.
-    ///
-    /// # Errors
-    /// Returns the OS error.
-    pub fn allow_secondary(&self) -> io::Result<()> {
-        socket2::SockRef::from(&self.socket).set_reuse_address(true)
-    }
-
-    /// Binds an additional UDP socket for a shard. `local` is the new socket's number, and the
-    /// socket sends only the datagrams queued for that number. To share a wildcard socket's port,
-    /// first call [`Self::allow_secondary`] on the wildcard socket.
-    ///
-    /// # Errors
-    /// Returns the OS error.
-    pub fn bind_secondary(address: SocketAddr, local: Local) -> io::Result<Self> {
-        let raw = raw_socket(address)?;
-        raw.set_reuse_address(true)?;
-        raw.bind(&address.into())?;
-        let (mut socket, _) = Self::open(raw, address, Offload::Segments)?;
-        socket.local = local;
-        Ok(socket)
-    }
-
-    /// Opens a second socket on the same address for RTCP receiver reports. It records arrival
-    /// timestamps. Reports that come with a NACK, PLI or FIR still arrive on `self`. Other nodes on
-    /// this host cannot bind the port.
-    ///
-    /// # Errors
-    /// Fails if the OS cannot steer datagrams. `self` then continues to receive all datagrams.
-    pub fn divert_reports(&self) -> io::Result<Self> {
-        #[cfg(not(target_os = "linux"))]
-        return Err(io::ErrorKind::Unsupported.into());
-        #[cfg(target_os = "linux")]
-        {
-            let address = self.local_address()?;
-            let raw = raw_socket(address)?;
-            steering::divert_reports(&self.socket, &raw)?;
-            // Enable GRO here too, because the kernel may use either socket's setting to coalesce
-            // datagrams.
-            let (mut reports, _) = Self::open(raw, address, Offload::Segments)?;
-            receive::enable_timestamps(&reports.socket)?;
-            reports.local = self.local;
-            Ok(reports)
-        }
-    }
-
     /// Like [`Self::bind`], with the offload limited to `offload_max`.
     ///
     /// # Errors
@@ -214,6 +170,21 @@ impl Socket {
     #[must_use]
     pub const fn local(&self) -> Local {
         self.local
+    }
+
+    /// Returns how many datagrams the kernel has dropped at this socket, usually because its buffer was full.
+    /// The count wraps. Only Linux has it.
+    #[must_use]
+    pub fn kernel_drops(&self) -> u32 {
+        #[cfg(target_os = "linux")]
+        if let Some(counters) = get_option::<{ libc::SK_MEMINFO_DROPS as usize + 1 }>(
+            &self.socket,
+            libc::SOL_SOCKET,
+            libc::SO_MEMINFO,
+        ) {
+            return counters[libc::SK_MEMINFO_DROPS as usize];
+        }
+        0
     }
 
     /// Returns the local address.
@@ -423,8 +394,7 @@ pub fn raw_socket(address: SocketAddr) -> io::Result<RawSocket> {
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         raw.set_only_v6(false)?;
     }
-    // Ignore a failure to enlarge the socket buffers, because small buffers lose packets only under
-    // load.
+    // Small buffers lose packets only under load. `SharedPort` warns of them.
     let _ = raw.set_recv_buffer_size(BUFFER_BYTES);
     let _ = raw.set_send_buffer_size(BUFFER_BYTES);
     raw.set_nonblocking(true)?;
@@ -446,6 +416,28 @@ fn set_option<T>(
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "the standard library lacks these options")]
+fn get_option<const WORDS: usize>(
+    socket: &UdpSocket,
+    level: libc::c_int,
+    option: libc::c_int,
+) -> Option<[u32; WORDS]> {
+    let mut value = [0_u32; WORDS];
+    let mut len = size_of_val(&value) as libc::socklen_t;
+    // SAFETY: `value` and `len` are live, and `len` is the length of `value`.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            value.as_mut_ptr().cast(),
+            &mut len,
+        )
+    };
+    (result == 0).then_some(value)
 }
 
 fn send_single(

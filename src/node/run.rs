@@ -211,7 +211,7 @@ impl Node {
                 arriving,
             ),
         );
-        let media = Media::start(&start, &member, ports.media, ports.secondary, &clients)?;
+        let media = Media::start(&start, &member, ports.media, &clients)?;
         drop(stop_early_admin);
         let admin_port = admission.grpc("admin", ports.admin);
         let stop_admin_port =
@@ -275,20 +275,20 @@ impl Node {
             keys,
             ..
         } = start;
-        let shards = region.sessions.shards.handles().iter();
-        let udp_ports: Vec<_> = shards.map(|shard| shard.address.port()).collect();
+        let shards = region.sessions.shards.handles();
         info!(
-            node = %id,
-            version = env!("CARGO_PKG_VERSION"),
-            url = addresses.client_url,
-            cluster = addresses.cluster,
-            admin = addresses.admin,
-            media_addresses = ?addresses.candidates,
-            ?udp_ports,
-            tcp_port = addresses.ice_tcp_port,
-            relay_ip = %addresses.relay_ip,
-            "node is up"
-        );
+                   node = %id,
+                   version = env!("CARGO_PKG_VERSION"),
+                   url = addresses.client_url,
+                   cluster = addresses.cluster,
+                   admin = addresses.admin,
+                   media_addresses = ?addresses.candidates,
+                   udp_port = shards[0].address.port(),
+        shards = shards.len(),
+                   tcp_port = addresses.ice_tcp_port,
+                   relay_ip = %addresses.relay_ip,
+                   "node is up"
+               );
         Ok(Self {
             config,
             id,

@@ -1,4 +1,4 @@
-//! A shard: one thread with one UDP port, its clients' connections and one media engine.
+//! A shard: one thread with its sockets on the node's UDP port, its clients' connections and one media engine.
 //!
 //! Sessions and the relay reconciler send commands through a [`ShardHandle`]. Peer connection
 //! events go to the session's inbox, and other events to the node. The thread owns the engine, so
@@ -22,14 +22,14 @@ use flotilla_control::stats::Subject;
 use flotilla_media::command::{Channel, Command};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats, Output};
 use flotilla_media::event::Event;
-use flotilla_media::path::{ConnectionId, Path, PathKind};
-use flotilla_media::peer::ice::Candidate;
+use flotilla_media::path::{ConnectionId, Path};
+
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::routing::shard_of;
 use flotilla_net::priority;
-use flotilla_net::udp::{Socket, Waker};
+use flotilla_net::udp::{SharedPort, Socket, Waker};
 use flotilla_signal::media::Target;
 use rand::RngCore as _;
 use tokio::sync::{mpsc, oneshot};
@@ -45,8 +45,10 @@ pub mod closed;
 pub mod connection;
 mod connections;
 mod fenced;
+mod handoff;
 mod pace;
 pub mod paths;
+mod receive;
 pub mod recorders;
 mod relay_health;
 mod reports;
@@ -58,6 +60,7 @@ pub use relay_health::RelayHealth;
 use connection::Connection;
 use connections::Connections;
 use fenced::{Fenced, STALL_THRESHOLD, lateness};
+use handoff::Handoff;
 use pace::{LoadMeter, ReadPause};
 use reports::Reports;
 use samples::{Change, Departure, Report};
@@ -74,9 +77,6 @@ const COMMAND_BATCH_MAX: usize = 512;
 /// Maximum time spent on commands between two socket polls. For scale, answering a large SDP offer
 /// takes 1 ms. A higher value delays media while many clients join.
 const COMMANDS_TIME: Duration = Duration::from_millis(2);
-/// Time budget for TCP and TURN connections between UDP polls. A budget is needed because one read
-/// can yield thousands of frames.
-const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
 
 /// A command for a shard thread.
 pub enum ShardCommand {
@@ -105,8 +105,6 @@ pub enum ShardCommand {
     ),
     /// Suspends the peer connections of the session with this inbox.
     Suspend(Inbox),
-    /// Adds a socket for another local address.
-    Open(Box<Socket>),
 
     /// Updates the media metrics, and responds with the shard's statistics and its clients' ICE
     /// candidate pairs.
@@ -155,7 +153,7 @@ pub struct ShardHandle {
     load_percent: Arc<AtomicU32>,
     /// Index of the shard on this node.
     pub index: usize,
-    /// The socket's address.
+    /// The address of the node's UDP port.
     pub address: SocketAddr,
 }
 
@@ -246,12 +244,12 @@ impl Shards {
         SessionKey(self.next_key.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Starts one thread per socket. A busy thread reads at most once per `read_interval`.
+    /// Starts a thread for each shard of `port`. A busy thread reads at most once per `read_interval`.
     ///
     /// # Errors
     /// Returns the OS error if a thread cannot be started.
     pub fn start(
-        sockets: Vec<(Socket, Waker)>,
+        port: SharedPort,
         engine: &EngineConfig,
         read_interval: Duration,
         lease: &Lease,
@@ -262,21 +260,19 @@ impl Shards {
         let mut shards = Self {
             lease: lease.clone(),
             handles: Vec::new(),
-            loads: sockets.iter().map(|_| Arc::new(())).collect(),
+            loads: port.shards.iter().map(|_| Arc::new(())).collect(),
             threads: Vec::new(),
             next_key: AtomicU64::new(1),
             relay_health: RelayHealth::default(),
         };
-        for (index, (socket, waker)) in sockets.into_iter().enumerate() {
+        let wakers = port.shards.iter().map(|one| one.waker.clone()).collect();
+        let handoffs = Handoff::connect(wakers, port.steering, metrics)?;
+        for (index, (sockets, handoff)) in port.shards.into_iter().zip(handoffs).enumerate() {
             let (commands, commands_out) = mpsc::channel(COMMANDS_MAX);
-            let address = socket.local_address()?;
+
             let mut config = engine.clone();
             config.shard = index as u16;
-            for candidate in &mut config.candidates {
-                if let Candidate::Udp(candidate) = candidate {
-                    candidate.set_port(address.port());
-                }
-            }
+
             let (datagrams, datagrams_out) = mpsc::channel(TURN_DATAGRAMS_MAX);
             let connections =
                 Connections::new((config.node, index), datagrams_out, metrics.clone())?;
@@ -285,9 +281,11 @@ impl Shards {
                 index,
                 pause: ReadPause::new(read_interval, Instant::now()),
                 load: LoadMeter::new(load_percent.clone(), Instant::now()),
-                reports: Reports::open(&socket),
-                socket,
-                extra_sockets: Vec::new(),
+                reports: sockets.reports.map(Reports::new),
+                socket: sockets.main,
+                extra_sockets: sockets.secondary,
+                handoff,
+                kernel_drops: 0,
                 connections,
                 commands: commands_out,
                 events: events.clone(),
@@ -316,10 +314,10 @@ impl Shards {
             shards.handles.push(ShardHandle {
                 commands,
                 datagrams,
-                waker,
+                waker: sockets.waker,
                 load_percent,
                 index,
-                address,
+                address: port.address,
             });
         }
         Ok((shards, events_out))
@@ -391,6 +389,9 @@ struct Shard {
     load: LoadMeter,
     /// Sockets for the host's additional addresses.
     extra_sockets: Vec<Socket>,
+    handoff: Handoff,
+    /// The sum of the sockets' drop counters, as last exported.
+    kernel_drops: u32,
     connections: Connections,
     commands: mpsc::Receiver<ShardCommand>,
     events: mpsc::Sender<ShardEvent>,
@@ -475,8 +476,11 @@ impl Shard {
             // Without a lease, the shard sends only to clients that it recently heard from. It must
             // then read RTCP receiver reports at once instead of batching them.
             let reports = self.reports.as_ref();
+            // An idle shard has no tick, but may get the reports of another shard's clients.
+            let is_idle = !self.handoff.is_alone()
+                && wait.is_none_or(|wait| wait > 2 * reports::INTERVAL_MAX);
             let watched = reports.filter(|reports| {
-                self.fenced.is_some() || reports.schedule.is_urgent(self.iteration_start)
+                self.fenced.is_some() || is_idle || reports.schedule.is_urgent(self.iteration_start)
             });
             self.socket
                 .watch_reports(watched.map(|reports| &reports.socket));
@@ -574,10 +578,11 @@ impl Shard {
                     });
                     let _ = answer.send(proxied.collect());
                 }
-                Ok(ShardCommand::Open(socket)) => self.extra_sockets.push(*socket),
+
                 #[cfg(test)]
                 Ok(ShardCommand::Panic) => panic!("injected by a test"),
                 Ok(ShardCommand::Inspect(answer)) => {
+                    self.count_kernel_drops();
                     let paths = engine.paths().filter_map(|(peer, path)| {
                         let (sid, _) = self.sessions.get(&SessionKey::of(peer))?;
                         Some((sid.clone(), path))
@@ -614,133 +619,6 @@ impl Shard {
         self.fenced
             .get_or_insert_with(|| Fenced::new(now))
             .record_delay(now, late);
-    }
-
-    /// Returns the number of datagrams, apart from receiver reports.
-    fn receive_datagrams(&mut self, now: Instant, engine: &mut Engine) -> io::Result<usize> {
-        // Read every socket while the lease is expired, because a process stall may have made the
-        // poll's readiness results stale.
-        let reads_all = self.fenced.is_some();
-        if reads_all || self.socket.saw_connections() {
-            self.connections.poll();
-        }
-        let mut taken = self.receive_from_connections(now, engine);
-        for at in 0..self.extra_sockets.len() {
-            if !reads_all && !self.socket.saw_datagram(&self.extra_sockets, at) {
-                continue;
-            }
-            match self.receive_from_socket(now, engine, Some(at)) {
-                Ok(count) => taken += count,
-                Err(error) => tracing::debug!(%error, "cannot read from an additional socket"),
-            }
-        }
-        let reports = self.receive_reports(now, engine, reads_all)?;
-        taken += self.receive_from_socket(now, engine, None)?;
-        if taken + reports == 0
-            && let Some(fenced) = &mut self.fenced
-        {
-            fenced.mark_drained();
-        }
-        Ok(taken)
-    }
-
-    fn receive_from_connections(&mut self, now: Instant, engine: &mut Engine) -> usize {
-        let mut taken = 0;
-        let mut begun = None;
-        for _ in 0..self.connections.readable() {
-            if begun.get_or_insert_with(Instant::now).elapsed() > CONNECTIONS_TIME {
-                break;
-            }
-            self.connections.read_next(now, &mut |from, node, bytes| {
-                taken += 1;
-                self.handling = Some(from);
-                if let Some(fenced) = &mut self.fenced {
-                    fenced.record_packet(now, from.remote());
-                }
-                match node {
-                    None => engine.handle_datagram(now, from, bytes),
-                    Some(node) => engine.handle_datagram_for(now, node, from, bytes),
-                }
-            });
-            self.handling = None;
-            self.send_if_nearly_full(engine);
-        }
-        self.metrics.datagrams_received.inc_by(taken as u64);
-        taken
-    }
-
-    fn receive_reports(
-        &mut self,
-        now: Instant,
-        engine: &mut Engine,
-        reads_all: bool,
-    ) -> io::Result<usize> {
-        let is_asked = reads_all || self.socket.saw_reports();
-        let mut taken = 0;
-        while let Some(reports) = &mut self.reports
-            && (is_asked || taken > 0 || reports.schedule.is_due(now))
-        {
-            let mut was_urgent = false;
-            let count = reports.read(now, |from, arrived, bytes| {
-                self.handling = Some(from);
-                if let Some(fenced) = &mut self.fenced {
-                    fenced.record_packet(now, from.remote());
-                }
-                was_urgent |= engine.handle_report(now, arrived, from, bytes);
-                !engine.is_backed_up()
-            })?;
-            if was_urgent {
-                reports.schedule.mark_urgent(now);
-            }
-            taken += count;
-            if !self.end_read(engine, count) {
-                break;
-            }
-        }
-        Ok(taken)
-    }
-
-    fn receive_from_socket(
-        &mut self,
-        now: Instant,
-        engine: &mut Engine,
-        extra_index: Option<usize>,
-    ) -> io::Result<usize> {
-        let mut taken = 0;
-        loop {
-            let fenced = &mut self.fenced;
-            let handling = &mut self.handling;
-            let socket = match extra_index {
-                None => &mut self.socket,
-                Some(at) => &mut self.extra_sockets[at],
-            };
-            let local = socket.local();
-            let count = socket.receive(|from, bytes| {
-                let from = Path::new(from, PathKind::Udp(local));
-                *handling = Some(from);
-                if let Some(fenced) = fenced {
-                    fenced.record_packet(now, from.remote());
-                }
-                engine.handle_datagram(now, from, bytes);
-                !engine.is_backed_up()
-            })?;
-            taken += count;
-            if !self.end_read(engine, count) {
-                return Ok(taken);
-            }
-        }
-    }
-
-    /// Counts a batch of received datagrams. If reading stopped because the send queue was full,
-    /// flushes that queue and returns true.
-    fn end_read(&mut self, engine: &mut Engine, count: usize) -> bool {
-        self.handling = None;
-        self.metrics.datagrams_received.inc_by(count as u64);
-        let was_cut = engine.is_backed_up();
-        if was_cut {
-            self.flush(engine);
-        }
-        was_cut
     }
 
     fn dispatch_events(&mut self, engine: &mut Engine) {

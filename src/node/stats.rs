@@ -4,7 +4,7 @@
 //! The decisions are in [`flotilla_control::stats`].
 
 use std::collections::{BTreeMap, HashSet};
-use std::net::SocketAddr;
+
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -335,15 +335,12 @@ impl Service for Stats {
             fsync_us: fsync_time(&self.group).as_micros() as u64,
             ..CheckReply::default()
         };
-        let (shards, candidates) = self.media()?;
+        let (_, candidates) = self.media()?;
         for candidate in candidates {
             match candidate {
                 Candidate::Tcp(address) => reply.tcp_addresses.push(address.to_string()),
                 Candidate::Udp(address) | Candidate::Ranked { address, .. } => {
-                    let ports = shards.iter().map(|shard| shard.address.port());
-                    reply
-                        .udp_addresses
-                        .extend(ports.map(|port| SocketAddr::new(address.ip(), port).to_string()));
+                    reply.udp_addresses.push(address.to_string())
                 }
             }
         }

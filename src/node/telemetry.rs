@@ -305,6 +305,10 @@ pub struct Metrics {
     pub datagrams_sent: IntCounter,
     /// Datagrams the kernel refused.
     pub datagrams_unsent: IntCounter,
+    /// Received datagrams that a full socket buffer or shard queue has dropped.
+    pub datagrams_unread: IntCounter,
+    /// Datagrams that a shard has passed to others.
+    pub datagrams_handed_off: IntCounter,
     /// Datagrams dropped because the node's lease had expired.
     pub datagrams_fenced: IntCounter,
     /// System calls used for sending.
@@ -525,7 +529,9 @@ session_overruns: make.counter(
                 "flotilla_datagrams_unsent_total",
                 "Datagrams that the kernel refused",
             )?,
-            datagrams_fenced: make.counter(
+            datagrams_unread: make.counter("flotilla_datagrams_unread_total", "Received datagrams that a full socket buffer or shard queue dropped")?,
+datagrams_handed_off: make.counter("flotilla_datagrams_handed_off_total", "Datagrams that the kernel did not steer to their shard")?,
+datagrams_fenced: make.counter(
                 "flotilla_datagrams_fenced_total",
                 "Datagrams dropped because the node's lease had expired",
             )?,

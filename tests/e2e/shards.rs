@@ -70,7 +70,7 @@ async fn media_is_relayed_between_nodes_on_every_shard() -> Result<()> {
         let ports = tokio::time::timeout(LIMIT, offered)
             .await
             .context("no offer of the track")??;
-        let expected = cluster.nodes[1].udp_port + shard;
+        let expected = cluster.nodes[1].udp_port;
         ensure!(
             !ports.is_empty() && ports.iter().all(|port| *port == expected),
             "room {room} is on shard {shard}: {ports:?}, not {expected}"

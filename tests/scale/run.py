@@ -380,6 +380,41 @@ def start_generator(network, urls, profile, options, stdout=subprocess.DEVNULL):
     return network.start([*network.client_prefix, "taskset", "-c", "1", *command], stdout=stdout)
 
 
+def measure_load(network, servers, profile, options):
+    """Runs a profile of `flotilla-load`. Returns the cores that the nodes and LiveKit's Redis have used, and its report."""
+    generator = start_generator(network, servers.urls, profile, options, subprocess.PIPE)
+    processes = [process for process in [*servers.nodes, servers.redis] if process]
+    samples = [(time.monotonic(), sum(map(cpu_seconds, processes))) for line in generator.stdout if b"measuring" in line]
+    cores = (samples[-2][1] - samples[0][1]) / (samples[-2][0] - samples[0][0])
+    return cores, json.loads((network.folder / f"{profile}.json").read_text())
+
+
+def shards(against, loads=(("voice", 60), ("meeting", 4)), rounds=3, seconds=10):
+    """Runs a node with two shards on one core, in turns with the binary `against`. Version 0.1.0 has a port for each shard."""
+    for profile, rooms in loads:
+        rates = {os.environ["FLOTILLA_BIN"]: [], against: []}
+        for program in [*rates] * rounds:
+            with Network() as network:
+                servers = Servers(network, ["region"], {"rtc": {"shards": 2}}, program=program)
+                cores, result = measure_load(network, servers, profile, {"rooms": rooms, "seconds": seconds})
+                rates[program].append(result["received_per_second"] / cores)
+                report(program=program, packets_per_core_second=rates[program][-1], outcome=result["outcome"]["name"],
+                       datagrams=servers.metrics("flotilla_datagrams_(received|handed_off|unread)"))
+        own, other = map(statistics.median, rates.values())
+        report(profile=profile, rooms=rooms, ratio=own / other)
+
+
+def idle(seconds=30):
+    """Measures one node without clients, and then LiveKit's server, on both cores."""
+    for server in ("flotilla", "livekit"):
+        with Network() as network:
+            (node,) = Servers(network, ["region"], {}, "0,1", server).nodes
+            time.sleep(5)
+            before = cpu_seconds(node)
+            time.sleep(seconds)
+            report(server=server, percent_of_a_core=100 * (cpu_seconds(node) - before) / seconds)
+
+
 def messages(server="flotilla", nodes=3, rooms=60, rates=((2, 1), (10, 0)), seconds=15):
     """Runs voice calls without data, and then with each of `rates`: messages and RPCs per participant and second.
 
@@ -390,13 +425,9 @@ def messages(server="flotilla", nodes=3, rooms=60, rates=((2, 1), (10, 0)), seco
         with Network() as network:
             servers = Servers(network, ["region"] * nodes, {}, server=server)
             options = {"rooms": rooms, "message-rate": message_rate, "rpc-rate": rpc_rate, "seconds": seconds}
-            generator = start_generator(network, servers.urls, "voice", options, subprocess.PIPE)
-            processes = [process for process in [*servers.nodes, servers.redis] if process]
-            samples = [(time.monotonic(), sum(map(cpu_seconds, processes))) for line in generator.stdout if b"measuring" in line]
-            cores = (samples[-2][1] - samples[0][1]) / (samples[-2][0] - samples[0][0])
+            cores, result = measure_load(network, servers, "voice", options)
             without_data = without_data or cores
             rate = 2 * rooms * (message_rate + 3 * rpc_rate)
-            result = json.loads((network.folder / "voice.json").read_text())
             report(
                 server=server, nodes=nodes, messages_per_second=rate, outcome=result["outcome"]["name"], cores=cores,
                 us_per_message=rate and (cores - without_data) * 1e6 / rate,
@@ -471,7 +502,7 @@ def check():
     sys.exit(not has_passed)
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat, calls, messages]}
+SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat, calls, messages, shards, idle]}
 
 
 def parse_value(text):

@@ -20,7 +20,7 @@ from network import SERVER_ADDRESS, wait_until
 KEY, SECRET = "devkey", secrets.token_hex(20)
 # The ports of node 0. Each further node adds one, or MEDIA_PORTS for media.
 SIGNAL_PORT, MEDIA_PORT, CLUSTER_PORT, ADMIN_PORT, METRICS_PORT = 12000, 12100, 12300, 12400, 12500
-# A node starts one shard per core, as far as it has UDP ports.
+# Version 0.1.0 needs a UDP port for each shard.
 MEDIA_PORTS = 2
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -37,10 +37,11 @@ def access_token(identity, **grants):
 class Servers:
     """One node for each name in `regions`, on the CPUs in `cores`. Node `index` has the id `index + 1`.
 
-    `config` adds sections to each node's configuration. `server` is "flotilla" or "livekit".
+    `config` adds sections to each node's configuration. `server` is "flotilla" or "livekit". `program` replaces FLOTILLA_BIN.
     """
 
-    def __init__(self, network, regions, config, cores="0", server="flotilla"):
+    def __init__(self, network, regions, config, cores="0", server="flotilla", program=None):
+        self._program = program
         self._network, self._config, self._cores = network, config, str(cores)
         self._is_flotilla = {"flotilla": True, "livekit": False}[server]
         self.nodes, self.urls, self.redis = [], [], None
@@ -80,14 +81,14 @@ class Servers:
             "advertise": address,
             "data_dir": f"{self._network.folder}/data{index}",
         }
-        return config | self._config
+        return config | self._config | {"rtc": config["rtc"] | self._config.get("rtc", {})}
 
     def _start(self, index, region):
         path, log_path = self._network.folder / f"{index}.yaml", self._network.folder / f"node{index}.log"
         path.write_text(json.dumps(self._node_config(index, region)))
         with log_path.open("w") as log:
             if self._is_flotilla:
-                command = [os.environ["FLOTILLA_BIN"], "start"]
+                command = [self._program or os.environ["FLOTILLA_BIN"], "start"]
                 enroll = ["join", "--peer", f"127.0.0.1:{CLUSTER_PORT}"] if index else ["init"]
                 subprocess.run([command[0], "cluster", *enroll, "--config", path], stdout=log, stderr=log, check=True)
             else:

@@ -243,9 +243,7 @@ pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
     for key in &config.ignored {
         print(&format!("no effect: {}: {}\n", key.path, key.because));
     }
-    if let Some(warning) = config.shards_warning() {
-        print(&format!("note: {warning}\n"));
-    }
+
     if bootstrap == BootstrapMode::IfNew {
         print(
             "note: without cluster.seeds, `flotilla --config` runs a single node; `flotilla start` first needs `cluster init` or `cluster join`\n",
@@ -287,7 +285,7 @@ pub(super) fn ports(config: &Config) {
             "metrics; keep it private",
         ),
     ];
-    let own = (config.udp_port, config.udp_port + (config.shards.count - 1));
+    let own = (config.udp_port, config.udp_port);
     let (first, last) = config.addresses.udp_range.unwrap_or(own);
     let udp = if first == last {
         first.to_string()

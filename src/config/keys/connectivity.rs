@@ -7,7 +7,7 @@ pub(super) const KEYS: &[Key] = &[
         "rtc.port_range_start",
         "port",
         "none",
-        "First port of the UDP range that the firewall has open. Each shard takes the next free port of the range. It overrides an `rtc.udp_port` outside the range.",
+        "First port of the UDP range that the firewall has open. The node takes the first free port of the range. It overrides an `rtc.udp_port` outside the range.",
     ),
     node(
         "rtc.port_range_end",

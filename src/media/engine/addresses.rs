@@ -25,6 +25,10 @@ impl Addresses {
         self.map.get(&address).copied()
     }
 
+    pub(super) fn paths(&self) -> impl Iterator<Item = Path> {
+        self.map.keys().copied()
+    }
+
     /// Assigns an address to a peer, replacing any previous owner.
     pub(super) fn insert(&mut self, address: Path, peer: PeerId) {
         self.map.insert(address, peer);

@@ -392,6 +392,7 @@ fn transport_config(
     quirks: Quirks,
 ) -> TransportConfig {
     TransportConfig {
+        shard: config.shard,
         certificate: config.certificate.clone(),
         rsa_bits_min: config.rsa_bits_min,
         timeouts: config.timeouts,

@@ -55,17 +55,27 @@ const PWD_LEN: usize = 32;
 const ICE_CHARS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 impl Credentials {
-    fn random(rng: &mut (impl RngCore + ?Sized)) -> Self {
+    fn random(shard: u16, rng: &mut (impl RngCore + ?Sized)) -> Self {
         let mut text = |len: usize| -> String {
             (0..len)
                 .map(|_| char::from(ICE_CHARS[rng.random_range(0..ICE_CHARS.len())]))
                 .collect()
         };
+        let mut ufrag = text(UFRAG_LEN);
+        ufrag.pop();
+        ufrag.push(ICE_CHARS[usize::from(shard) % ICE_CHARS.len()].into());
         Self {
-            ufrag: text(UFRAG_LEN),
+            ufrag,
             pwd: text(PWD_LEN),
         }
     }
+}
+
+/// Returns the shard that has issued a check's ufrag. Its last character has the index, for the TURN server of any node.
+#[must_use]
+pub fn shard_of_check(bytes: &[u8]) -> Option<usize> {
+    let last = request_ufrag(bytes)?.as_bytes().last()?;
+    ICE_CHARS.iter().position(|one| one == last)
 }
 
 /// Timeouts for the client's connectivity checks.
@@ -126,6 +136,7 @@ const TRANSMITS_MAX: usize = 64;
 
 /// The ICE-lite agent of one peer connection.
 pub(super) struct IceAgent {
+    shard: u16,
     timeouts: IceTimeouts,
     /// Valid local credentials, newest first.
     local: VecDeque<Credentials>,
@@ -151,10 +162,15 @@ pub(super) struct IceAgent {
 }
 
 impl IceAgent {
-    pub(super) fn new(timeouts: IceTimeouts, rng: &mut (impl RngCore + ?Sized)) -> Self {
+    pub(super) fn new(
+        shard: u16,
+        timeouts: IceTimeouts,
+        rng: &mut (impl RngCore + ?Sized),
+    ) -> Self {
         Self {
+            shard,
             timeouts,
-            local: VecDeque::from([Credentials::random(rng)]),
+            local: VecDeque::from([Credentials::random(shard, rng)]),
             remote_ufrags: Default::default(),
             nominated: None,
             udp_nominated_at: None,
@@ -250,7 +266,7 @@ impl IceAgent {
     /// Starts an ICE restart by generating new credentials. The old credentials and candidate pair
     /// stay valid until the client nominates with the new credentials.
     pub(super) fn restart(&mut self, now: Instant, rng: &mut (impl RngCore + ?Sized)) {
-        self.local.push_front(Credentials::random(rng));
+        self.local.push_front(Credentials::random(self.shard, rng));
         while self.local.len() > GENERATIONS_MAX {
             self.retire_oldest();
         }

@@ -42,6 +42,8 @@ const EARLY_PACKETS_MAX: usize = 64;
 /// Configuration of a [`Transport`].
 #[derive(Clone, Debug)]
 pub struct TransportConfig {
+    /// The shard's index, which becomes part of each ufrag.
+    pub shard: u16,
     /// The DTLS certificate presented to the client.
     pub certificate: Arc<Certificate>,
     /// The smallest RSA key accepted from the client, in bits.
@@ -191,7 +193,7 @@ impl Transport {
         rng: &mut (impl RngCore + ?Sized),
     ) -> Self {
         dtls.rsa_bits_min = config.rsa_bits_min;
-        let mut ice = IceAgent::new(config.timeouts, rng);
+        let mut ice = IceAgent::new(config.shard, config.timeouts, rng);
         if let Some(mode) = config.ice_checks {
             ice.enable_checks(mode, rng);
         }

@@ -157,19 +157,27 @@ impl TransitKey {
     /// # Errors
     /// `Truncated`, `Malformed`, `Unauthenticated` or `Replayed`.
     pub fn open<'a>(&mut self, packet: &'a mut [u8]) -> Result<&'a [u8], Discard> {
+        self.replay.accept(self.verify(packet)?)?;
+        Ok(&packet[HEAD_LEN..packet.len() - TAG_LEN])
+    }
+
+    /// Authenticates a transit packet, and returns its counter.
+    pub(crate) fn verify(&self, packet: &[u8]) -> Result<u64, Discard> {
         let (_, counter) = head(packet)?;
-        let end = packet.len() - TAG_LEN;
-        let (authenticated, tag) = packet.split_at_mut(end);
+        let (authenticated, &(mut tag)) = packet
+            .split_last_chunk::<TAG_LEN>()
+            .ok_or(Discard::Truncated)?;
         // The tag covers no ciphertext, so a failed attempt changes no byte.
-        let mut opens = |key: &SaltedKey| {
-            let aad = Aad::from(&*authenticated);
-            key.key.open_in_place(key.nonce(counter), aad, tag).is_ok()
+        let opens = |key: &SaltedKey| {
+            key.key
+                .open_in_place(key.nonce(counter), Aad::from(authenticated), &mut tag)
+                .is_ok()
         };
-        if !self.keys.iter().any(&mut opens) {
-            return Err(Discard::Unauthenticated);
-        }
-        self.replay.accept(counter)?;
-        Ok(&authenticated[HEAD_LEN..])
+        self.keys
+            .iter()
+            .any(opens)
+            .then_some(counter)
+            .ok_or(Discard::Unauthenticated)
     }
 }
 

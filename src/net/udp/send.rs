@@ -10,6 +10,7 @@ use std::mem::{self, MaybeUninit};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 
+use flotilla_media::flow::Flow;
 use flotilla_media::path::{Local, PathKind};
 use flotilla_media::transmit::{Datagram, TransmitQueue};
 use socket2::SockAddr;
@@ -33,21 +34,8 @@ const NO_GSO_MAX: usize = 1024;
 const GSO_FAILURES_MAX: u32 = 8;
 
 /// Returns whether the kernel supports UDP GSO.
-#[expect(unsafe_code, reason = "the standard library has no such option")]
 pub(super) fn supports_gso(socket: &UdpSocket) -> bool {
-    let mut value: libc::c_int = 0;
-    let mut len = mem::size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: `value` and `len` are live, and `len` is the length of `value`.
-    let result = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_UDP,
-            libc::UDP_SEGMENT,
-            std::ptr::from_mut(&mut value).cast(),
-            &mut len,
-        )
-    };
-    result == 0
+    super::get_option::<1>(socket, libc::SOL_UDP, libc::UDP_SEGMENT).is_some()
 }
 
 /// Makes the kernel refuse datagrams above the path MTU, instead of fragmenting them. It then
@@ -217,7 +205,7 @@ impl Sender {
             let use_gso = self.segments && !self.no_gso.contains(&to);
             let mut at = Some(group.first);
             while let Some(first) = at {
-                at = self.add_message(to, first, use_gso, datagrams, &groups);
+                at = self.add_message(to, first, use_gso, queue, &groups);
                 if self.messages.len() == MESSAGES || self.iovecs.len() + SEGMENTS_MAX > IOVECS {
                     self.flush(socket, queue, &groups, &mut report, may_send);
                 }
@@ -235,9 +223,16 @@ impl Sender {
         to: SocketAddr,
         first: usize,
         use_gso: bool,
-        datagrams: &[Datagram],
+        queue: &TransmitQueue,
         groups: &Groups,
     ) -> Option<usize> {
+        let datagrams = queue.datagrams();
+        // The kernel steers a whole message by its first datagram, and the shards of this node have one address.
+        let flow = |datagram: &Datagram| Flow::of(to, queue.bytes(datagram));
+        let has_one_flow = |next| {
+            matches!(flow(&datagrams[first]), Flow::Client(_))
+                || flow(&datagrams[first]) == flow(next)
+        };
         let first_range = self.iovecs.len();
         let size = datagrams[first].len;
         let mut count = 0;
@@ -248,7 +243,7 @@ impl Sender {
             let len = usize::from(datagram.len);
             let fits =
                 count < SEGMENTS_MAX && datagram.len <= size && bytes + len <= MESSAGE_BYTES_MAX;
-            if count > 0 && !(use_gso && fits) {
+            if count > 0 && !(use_gso && fits && has_one_flow(datagram)) {
                 break;
             }
             self.add_range(first_range, datagram.start as usize, len);
@@ -506,7 +501,7 @@ mod tests {
         groups.fill(queue.datagrams());
         let mut at = Some(0);
         while let Some(first) = at {
-            at = sender.add_message(to, first, true, queue.datagrams(), &groups);
+            at = sender.add_message(to, first, true, &queue, &groups);
         }
         sender
             .messages

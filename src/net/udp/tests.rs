@@ -1,7 +1,8 @@
 //! Tests of the UDP socket on loopback: unbatched, with `sendmmsg` and `recvmmsg`, and with GSO and
 //! GRO.
 
-use flotilla_media::path::Path;
+#[cfg(target_os = "linux")]
+use flotilla_media::{flow::Flow, path::Path};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -208,22 +209,23 @@ fn bind_fails_if_the_port_is_in_use() {
     assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
 }
 
-/// A socket bound to the wildcard address and a socket bound to a specific IP share one port.
+/// A socket bound to the wildcard address and a socket bound to a specific IP share one port. Only Linux has a second loopback address.
+#[cfg(target_os = "linux")]
 #[test]
 fn socket_sharing_a_port_with_a_wildcard_socket_receives_only_datagrams_to_its_ip() {
     let client = std::net::UdpSocket::bind("127.0.0.1:0").expect("binds");
     let timeout = Some(Duration::from_secs(5));
     client.set_read_timeout(timeout).expect("is set");
     let to = client.local_addr().expect("is bound");
-    let (mut main, _waker) = Socket::bind(([0, 0, 0, 0], 0).into()).expect("binds");
-    let port = main.local_address().expect("is bound").port();
+    let mut shared =
+        SharedPort::bind(([0, 0, 0, 0], 0).into(), &[[127, 0, 0, 9].into()], 1).expect("binds");
+    let ShardSockets {
+        mut main,
+        mut secondary,
+        ..
+    } = shared.shards.remove(0);
+    let port = shared.address.port();
     let address = SocketAddr::from(([127, 0, 0, 9], port));
-    assert!(
-        Socket::bind_secondary(address, 3).is_err(),
-        "it has the port"
-    );
-    main.allow_secondary().expect("is allowed");
-    let mut secondary = vec![Socket::bind_secondary(address, 3).expect("binds")];
     assert!(
         Socket::bind(([127, 0, 0, 9], port).into()).is_err(),
         "another node cannot bind the port"
@@ -248,12 +250,12 @@ fn socket_sharing_a_port_with_a_wildcard_socket_receives_only_datagrams_to_its_i
     seen.sort();
     assert_eq!(
         seen,
-        [(0, to, b"main".to_vec()), (3, to, b"beside".to_vec())]
+        [(0, to, b"main".to_vec()), (192, to, b"beside".to_vec())]
     );
 
     let mut queue = TransmitQueue::new(16);
     queue.push(to, b"one");
-    queue.push(Path::new(to, PathKind::Udp(3)), b"two");
+    queue.push(Path::new(to, PathKind::Udp(192)), b"two");
     queue.push(Path::new(to, PathKind::Udp(4)), b"no such socket");
     let sent = main.send(&queue).sent + secondary[0].send(&queue).sent;
     assert_eq!(sent, 2);
@@ -329,15 +331,17 @@ fn rtcp_receiver_reports_without_nack_or_pli_arrive_on_a_dedicated_udp_socket() 
         if address == "[::]:0" && UdpSocket::bind(address).is_err() {
             continue;
         }
-        let (mut main, _, bound) = bind(address, Offload::Segments);
-        if is_shared {
-            main.allow_secondary().expect("allowed");
-        }
-        let mut second = main.divert_reports().expect("a second socket");
-        if is_shared {
-            let further = SocketAddr::from(([127, 0, 0, 2], bound.port()));
-            Socket::bind_secondary(further, 1).expect("a further address");
-        }
+        let further = is_shared.then_some([127, 0, 0, 2].into());
+        let mut port =
+            SharedPort::bind(address.parse().expect("an address"), further.as_slice(), 1)
+                .expect("binds");
+        let bound = port.address;
+        let ShardSockets {
+            mut main,
+            reports: second,
+            ..
+        } = port.shards.remove(0);
+        let mut second = second.expect("a second socket");
         let taken = Socket::bind(bound).err().map(|error| error.kind());
         assert_eq!(taken, Some(io::ErrorKind::AddrInUse));
         // Use several clients, because without the BPF program the kernel picks a socket by source
@@ -355,4 +359,76 @@ fn rtcp_receiver_reports_without_nack_or_pli_arrive_on_a_dedicated_udp_socket() 
             }
         }
     }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn kernel_steers_each_flow_to_its_shard_even_if_the_table_is_too_large() {
+    let wildcard = crate::interfaces::wildcard();
+    let report = [&[0x80, 201, 0, 1][..], &[0; 24]].concat();
+    for (count, others) in [(2, 0), (5, 300), (32, 20_000)] {
+        let mut port =
+            SharedPort::bind((wildcard, 0).into(), &[[127, 0, 0, 2].into()], count).expect("binds");
+        let clients: Vec<_> = ["127.0.0.1:0", "127.0.0.2:0", "[::1]:0"]
+            .repeat(20)
+            .into_iter()
+            .filter_map(|address| UdpSocket::bind(address).ok())
+            .collect();
+        let address = |client: &UdpSocket| client.local_addr().expect("is bound");
+        let flows = clients
+            .iter()
+            .map(|client| Flow::Client(address(client)))
+            .chain((0..others).map(Flow::Relay));
+        let flows: Vec<_> = flows.zip((0..count).cycle()).collect();
+        let steered = port
+            .steering
+            .as_mut()
+            .expect("Linux steers")
+            .replace(&flows)
+            .expect("attaches");
+        assert!(steered >= flows.len().min(300), "{steered}");
+        let send = |client: &UdpSocket, bytes: &[u8], socket: &mut Socket| {
+            client
+                .send_to(bytes, (address(client).ip(), port.address.port()))
+                .expect("is sent");
+            assert_eq!(drain(socket, 1), [(address(client), bytes.to_vec())]);
+        };
+        for (at, (flow, shard)) in flows[..steered].iter().enumerate() {
+            let sockets = &mut port.shards[*shard];
+            match flow {
+                Flow::Client(from) if from.ip() == IpAddr::from([127, 0, 0, 2]) => {
+                    send(&clients[at], &report, &mut sockets.secondary[0])
+                }
+                Flow::Client(_) => {
+                    send(&clients[at], &[0x80; 40], &mut sockets.main);
+                    send(
+                        &clients[at],
+                        &report,
+                        sockets.reports.as_mut().expect("is open"),
+                    );
+                }
+                Flow::Relay(tag) => {
+                    let transit = [&[0xc2; 25][..], &[0xc1], &tag.to_be_bytes(), &[0; 40]].concat();
+                    for bytes in [&transit, &transit[25..]] {
+                        assert_eq!(Flow::of(port.address, bytes), *flow);
+                        send(&clients[0], bytes, &mut sockets.main);
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn datagrams_beyond_the_receive_buffer_are_counted() {
+    let (socket, _, address) = bind("127.0.0.1:0", Offload::Segments);
+    socket2::SockRef::from(&socket.socket)
+        .set_recv_buffer_size(1)
+        .expect("shrinks");
+    assert_eq!(socket.kernel_drops(), 0);
+    for _ in 0..1000 {
+        socket.socket.send_to(&[0; 1000], address).expect("is sent");
+    }
+    assert!((1..1000).contains(&socket.kernel_drops()));
 }

@@ -107,12 +107,7 @@ impl Addresses {
             relay_ip,
             candidates,
             ice_tcp_port: ports.clients.ice,
-            stun: ports
-                .media
-                .first()
-                .map(|(socket, _)| socket.local_address())
-                .transpose()?
-                .map(|bound| SocketAddr::new(best, bound.port())),
+            stun: Some(SocketAddr::new(best, ports.media.address.port())),
         })
     }
 }

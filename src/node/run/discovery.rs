@@ -15,7 +15,7 @@ use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Group, Lane};
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
 use crate::data_dir::DataDir;
@@ -125,8 +125,9 @@ pub(super) async fn ask_seeds(
 
 /// Tells the Raft group where the seeds are, while this node has no leader or a new address.
 pub(super) async fn follow_seeds(group: Group, seeds: Vec<String>) -> anyhow::Result<()> {
+    let mut interval = aligned_interval(SEARCH_INTERVAL);
     loop {
-        sleep(SEARCH_INTERVAL).await;
+        interval.tick().await;
         if group.needs_addresses() {
             group.find_members(&resolve_seeds(&seeds).await).await;
         }

@@ -9,11 +9,11 @@ use flotilla_media::engine::EngineConfig;
 use flotilla_media::peer::dtls::Certificate;
 use flotilla_media::peer::ice::Candidate;
 use flotilla_media::peer::sdp::codec::FormatSet;
-use flotilla_net::udp::{Socket, Waker};
+use flotilla_net::udp::SharedPort;
 use tokio::sync::mpsc;
 
 use super::{ClientRuntime, Member, Start};
-use crate::shard::{ShardCommand, ShardEvent, Shards};
+use crate::shard::{ShardEvent, Shards};
 
 /// The running shards.
 pub(super) struct Media {
@@ -25,8 +25,7 @@ impl Media {
     pub(super) fn start(
         start: &Start,
         member: &Member,
-        sockets: Vec<(Socket, Waker)>,
-        secondary: Vec<(usize, Socket)>,
+        port: SharedPort,
         clients: &ClientRuntime,
     ) -> anyhow::Result<Self> {
         let Start {
@@ -49,7 +48,7 @@ impl Media {
             addresses
                 .candidates
                 .iter()
-                .map(|ip| SocketAddr::new(*ip, 0))
+                .map(|ip| SocketAddr::new(*ip, port.address.port()))
                 .collect(),
             [0; 32],
         );
@@ -70,7 +69,7 @@ impl Media {
         engine.audio_repair_wait = config.audio_repair_wait;
         engine.has_audio_copies = config.has_audio_copies;
         // The shards share the default budget.
-        engine.cache_bytes_max /= sockets.len();
+        engine.cache_bytes_max /= port.shards.len();
         engine.packets_per_second = config.limit.packets_per_second;
         engine.data.messages_per_second = config.limit.data_messages_per_second;
         engine.data.slow_below_bps = config.slow_data_bps;
@@ -87,16 +86,14 @@ impl Media {
         engine.data.delays_sacks = true;
         let (statistics, reports) = mpsc::channel(crate::stats::REPORTS_MAX);
         let (shards, events) = Shards::start(
-            sockets,
+            port,
             &engine,
             start.config.read_interval,
             &lease,
             &start.metrics,
             &statistics,
         )?;
-        for (shard, socket) in secondary {
-            shards.handles()[shard].offer(ShardCommand::Open(Box::new(socket)));
-        }
+
         member.paths.start(&addresses.candidates, shards.handles());
         let sampling = member.stats.clone().run(
             shards.handles().to_vec(),

@@ -10,9 +10,9 @@ use flotilla_media::path::FIXED;
 use flotilla_net::memory::Budget;
 use flotilla_net::tcp::limiter::{ConnectionLimiter, ConnectionLimits};
 use flotilla_net::tcp::{Port, PortMetrics, PortQuotas, raise_fd_limit};
-use flotilla_net::udp::{Socket, Waker};
+use flotilla_net::udp::SharedPort;
 use tokio::net::TcpListener;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::client_ports::ClientPorts;
 use crate::api;
@@ -24,9 +24,7 @@ pub(super) struct Ports {
     pub(super) metrics: Option<TcpListener>,
     pub(super) cluster: TcpListener,
     pub(super) admin: TcpListener,
-    pub(super) media: Vec<(Socket, Waker)>,
-    /// UDP sockets on secondary addresses, each with its shard's index.
-    pub(super) secondary: Vec<(usize, Socket)>,
+    pub(super) media: SharedPort,
 }
 
 impl Ports {
@@ -38,46 +36,7 @@ impl Ports {
         let clients = ClientPorts::open(config)?;
         // Until the node has started, the port must refuse workers, so that they try another node.
         drop(open_bus(config)?);
-        if let Some(warning) = config.shards_warning() {
-            warn!("{warning}");
-        }
-        let further = secondary_addresses(&config.media_ips);
-        let mut media = Vec::new();
-        let mut secondary = Vec::new();
-        let mut skipped = 0;
-        for (shard, mut address) in config.media_bind().into_iter().enumerate() {
-            let port = address.port();
-            let (socket, waker) = loop {
-                address.set_port(port.saturating_add(skipped));
-                let has_next = config
-                    .addresses
-                    .udp_range
-                    .is_some_and(|(_, last)| address.port() < last);
-                match Socket::bind(address) {
-                    // The OS also takes ports for outgoing sockets from LiveKit's usual range.
-                    Err(error) if has_next && error.kind() == io::ErrorKind::AddrInUse => {
-                        skipped += 1
-                    }
-                    bound => {
-                        break bound.map_err(|error| {
-                            cannot_open("UDP", "rtc.udp_port", address, &error)
-                        })?;
-                    }
-                }
-            };
-            if !further.is_empty() {
-                socket.allow_secondary()?;
-            }
-            for (ip, local) in further.iter().zip(FIXED) {
-                let address = SocketAddr::new(*ip, socket.local_address()?.port());
-                let further = Socket::bind_secondary(address, local);
-                secondary.push((
-                    shard,
-                    further.map_err(|error| cannot_open("UDP", "rtc.udp_port", address, &error))?,
-                ));
-            }
-            media.push((socket, waker));
-        }
+        let media = open_media(config)?;
         let metrics = match config.prometheus_port {
             Some(port) => {
                 let address = api::addresses(&config.bind_addresses, port)[0];
@@ -87,12 +46,30 @@ impl Ports {
         };
         Ok(Self {
             clients,
-            secondary,
             metrics,
             cluster: tcp("cluster.bind", config.cluster_bind)?,
             admin: tcp("admin.bind", config.admin_bind)?,
             media,
         })
+    }
+}
+
+fn open_media(config: &Config) -> anyhow::Result<SharedPort> {
+    let further = secondary_addresses(&config.media_ips);
+    let mut address = SocketAddr::new(config.media_ips[0], config.udp_port);
+    let last = config.addresses.udp_range.map_or(0, |(_, last)| last);
+    // Each shard has a socket on each address.
+    raise_fd_limit();
+    loop {
+        match SharedPort::bind(address, &further, config.shards.into()) {
+            // The OS also takes ports for outgoing sockets from LiveKit's usual range.
+            Err(error) if address.port() < last && error.kind() == io::ErrorKind::AddrInUse => {
+                address.set_port(address.port() + 1)
+            }
+            bound => {
+                return bound.map_err(|error| cannot_open("UDP", "rtc.udp_port", address, &error));
+            }
+        }
     }
 }
 

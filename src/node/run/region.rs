@@ -305,12 +305,10 @@ fn record(start: &Start, member: &Member, shards: &Shards) -> NodeRecord {
     let Start {
         config, addresses, ..
     } = start;
-    let ports = shards.handles().iter().map(|shard| {
-        let advertised = config
-            .relay_port
-            .map(|first| first.saturating_add(shard.index as u16));
-        advertised.unwrap_or(shard.address.port())
-    });
+    let ports = shards
+        .handles()
+        .iter()
+        .map(|shard| config.relay_port.unwrap_or(shard.address.port()));
     let addresses_of = |shard: &ShardHandle| {
         let ips = addresses.candidates.iter().take(STANDBY_ADDRESSES_MAX);
         ShardAddresses(

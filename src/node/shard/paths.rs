@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -26,8 +27,8 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 /// A node id and a shard index on that node.
 pub type ShardAddress = (NodeId, usize);
 
-/// Maps each media address and port to its shard. TURN clients may send to these addresses.
-pub type MediaAddresses = BTreeMap<(IpAddr, u16), ShardAddress>;
+/// Maps each media address and port to its node and the shards there. TURN clients may send to these addresses.
+pub type MediaAddresses = BTreeMap<(IpAddr, u16), (NodeId, Range<usize>)>;
 
 /// Client and server of the `Paths` gRPC service. Cheap to clone.
 #[derive(Clone)]
@@ -89,8 +90,14 @@ impl PathService {
             {
                 let ips = reply.ips.iter().filter_map(|ip| ip.parse().ok());
                 for ip in ips.filter(|ip| config.permits(*ip)) {
-                    let ports = reply.ports.iter().zip(0..own.ports.len());
-                    all.extend(ports.map(|(port, shard)| ((ip, *port as u16), (id, shard))));
+                    // A node of version 0.1.0 has a port for each shard. Relay links need the same index here.
+                    let mut first = 0;
+                    for run in
+                        reply.ports[..reply.ports.len().min(own.ports.len())].chunk_by(u32::eq)
+                    {
+                        all.insert((ip, run[0] as u16), (id, first..first + run.len()));
+                        first += run.len();
+                    }
                 }
             }
             addresses.send_replace(all);

@@ -11,7 +11,7 @@ use flotilla_media::path::{Path, PathKind};
 use flotilla_net::udp::Socket;
 
 /// Maximum interval between reads of RTCP receiver reports.
-const INTERVAL_MAX: Duration = Duration::from_millis(50);
+pub(super) const INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// If RTCP receiver reports have not been read for this long, the shard reads them at its next
 /// wakeup. With an engine tick every 50 ms, a report waits at most 70 ms. A longer wait would delay
 /// the reaction to congestion.
@@ -35,16 +35,11 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    /// Opens the socket for RTCP receiver reports. Returns `None` if the OS cannot steer datagrams
-    /// between sockets; the reports then arrive on the main socket.
-    pub(super) fn open(main: &Socket) -> Option<Self> {
-        let socket = main.divert_reports().inspect_err(|error| {
-            tracing::info!(%error, "cannot open a separate socket for receiver reports");
-        });
-        Some(Self {
-            socket: socket.ok()?,
+    pub(super) fn new(socket: Socket) -> Self {
+        Self {
+            socket,
             schedule: ReadSchedule::new(Instant::now()),
-        })
+        }
     }
 
     /// Calls `handle` with each queued report and its arrival time. Stops when `handle` returns
@@ -160,12 +155,13 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn queued_receiver_report_keeps_its_arrival_time() {
-        let (main, _) = Socket::bind(([127, 0, 0, 1], 0).into()).expect("a socket");
-        let mut reports = Reports::open(&main).expect("a second one");
+        let mut port = flotilla_net::udp::SharedPort::bind(([127, 0, 0, 1], 0).into(), &[], 1)
+            .expect("a socket");
+        let mut reports = Reports::new(port.shards[0].reports.take().expect("a second one"));
         let client = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
         // Retry, because the kernel enables timestamping asynchronously.
         let is_stamped = (0..100).any(|_| {
-            let to = main.local_address().expect("bound");
+            let to = port.address;
             let report = [&[0x80, 201, 0, 1][..], &[0; 4 + 20]].concat();
             client.send_to(&report, to).expect("sent");
             std::thread::sleep(INTERVAL_MAX);

@@ -9,13 +9,17 @@ use super::*;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn start() -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
+    start_several(1)
+}
+
+fn start_several(count: usize) -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metrics>) {
     let metrics = Metrics::new(NodeId(1)).expect("metrics");
     let certificate = Arc::new(Certificate::generate().expect("a certificate"));
     let config = EngineConfig::new(NodeId(1), BootId(1), [7; 32], certificate, vec![], [0; 32]);
-    let socket = Socket::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a socket");
+    let port = SharedPort::bind(([127, 0, 0, 1], 0).into(), &[], count).expect("a socket");
     let lease = Lease::new(Instant::now());
     let (shards, events) = Shards::start(
-        vec![socket],
+        port,
         &config,
         std::time::Duration::ZERO,
         &lease,
@@ -173,4 +177,34 @@ fn event_loop_lag_counts_process_stalls_both_before_and_during_socket_polling() 
         lateness(iteration_start, None, iteration_start + stopped),
         stopped
     );
+}
+
+#[tokio::test]
+async fn datagram_that_no_shard_owns_is_discarded_once() {
+    let (shards, _events, metrics) = start_several(3);
+    let client = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
+    // The report goes to a socket that a busy shard would read at its next tick.
+    let report = [&[0x80, 201, 0, 1][..], &[0; 24]].concat();
+    for (sent, bytes) in (1..).zip([&report[..], &[0x80; 100], &[22; 100]]) {
+        client
+            .send_to(bytes, shards.handles()[0].address)
+            .expect("is sent");
+        assert!(
+            crate::clock::wait_until(TIMEOUT, || metrics.datagrams_handed_off.get() == sent).await
+        );
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    let mut discards = 0;
+    while discards < 3 && Instant::now() < deadline {
+        discards = 0;
+        for shard in shards.handles() {
+            discards += shard.inspect().await.map_or(0, |view| {
+                view.stats
+                    .discards
+                    .get(flotilla_media::discard::Discard::UnknownPeer)
+            });
+        }
+    }
+    assert_eq!(discards, 3);
+    shards.stop().await;
 }

@@ -13,8 +13,9 @@ use std::time::Instant;
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use flotilla_media::path::{Carrier, ConnectionId, Path};
+use flotilla_media::peer::ice::shard_of_check;
 use flotilla_media::turn::{TurnError, TurnOutput, TurnPolicy, TurnSession, User};
-use flotilla_model::id::ParticipantSid;
+use flotilla_model::id::{NodeId, ParticipantSid};
 use flotilla_net::tcp::limiter::{ConnectionLimiter, Permit};
 use flotilla_signal::ice_servers::TurnUser;
 use flotilla_signal::token::Keys;
@@ -102,7 +103,7 @@ pub struct TurnClient {
     /// The TURN protocol state.
     pub session: TurnSession,
     account: Account,
-    /// Index of the shard to which the client sent its first datagram. The index never changes,
+    /// Index of the shard that the client's first check has named. The index never changes,
     /// because a peer connection uses the same shard index on every node.
     shard: Option<usize>,
 }
@@ -218,10 +219,10 @@ impl TurnServer {
         })
     }
 
-    fn shard_at(&self, ip: IpAddr, port: Option<u16>) -> Option<ShardAddress> {
+    fn shards_at(&self, ip: IpAddr, port: Option<u16>) -> Option<(NodeId, Range<usize>)> {
         let peers = self.settings.peers.borrow();
         let ports = (ip, port.unwrap_or(0))..=(ip, port.unwrap_or(u16::MAX));
-        peers.range(ports).next().map(|(_, shard)| *shard)
+        peers.range(ports).next().map(|(_, shards)| shards.clone())
     }
 }
 
@@ -262,7 +263,7 @@ impl TurnPolicy for Account {
             .iter()
             .filter(|ip| is_ipv6.is_none_or(|wanted| wanted == ip.is_ipv6()));
         let ip =
-            fitting.min_by_key(|ip| (self.server.shard_at(**ip, None).is_none(), ip.is_ipv6()));
+            fitting.min_by_key(|ip| (self.server.shards_at(**ip, None).is_none(), ip.is_ipv6()));
         let ip = *ip.ok_or(TurnError::UnsupportedFamily)?;
         let user = TurnUser::named(name, keys).ok_or(TurnError::BadCredentials)?;
         let permit = self
@@ -278,7 +279,7 @@ impl TurnPolicy for Account {
     }
 
     fn permits(&self, ip: IpAddr, port: Option<u16>) -> bool {
-        self.server.shard_at(ip, port).is_some()
+        self.server.shards_at(ip, port).is_some()
     }
 }
 
@@ -297,10 +298,25 @@ impl TurnClient {
             TurnOutput::Reply(reply, error) => (TurnStep::Reply(reply), error),
             TurnOutput::Discard(error) => (TurnStep::Discard, Some(error)),
             TurnOutput::Data { from, to, payload } => {
-                match server.shard_at(to.ip(), Some(to.port())) {
-                    Some(to @ (_, shard)) if *self.shard.get_or_insert(shard) == shard => {
-                        (TurnStep::Data(from, to, payload), None)
-                    }
+                let found =
+                    server
+                        .shards_at(to.ip(), Some(to.port()))
+                        .and_then(|(node, shards)| {
+                            let named = || {
+                                if shards.len() == 1 {
+                                    Some(shards.start)
+                                } else {
+                                    shard_of_check(&message[payload.clone()])
+                                }
+                            };
+                            let shard = self
+                                .shard
+                                .or_else(named)
+                                .filter(|shard| shards.contains(shard))?;
+                            Some((node, *self.shard.insert(shard)))
+                        });
+                match found {
+                    Some(to) => (TurnStep::Data(from, to, payload), None),
                     _ => (TurnStep::Discard, Some(TurnError::ForbiddenPeer)),
                 }
             }

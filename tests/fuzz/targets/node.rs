@@ -54,7 +54,7 @@ pub(crate) fn configuration(bytes: &[u8]) {
     };
     match load() {
         Ok(config) => {
-            assert!(!config.media_bind().is_empty());
+            assert!(config.shards > 0 && !config.media_ips.is_empty());
             let again = load().expect("it was read a moment ago");
             assert_eq!(again.cluster.hash(), config.cluster.hash());
         }

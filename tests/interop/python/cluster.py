@@ -93,17 +93,17 @@ def admin_output(code, text):
 
 
 class Node:
-    """A node's process and configuration. With `default_settings`, it runs without LOAD_TOLERANT."""
+    """A node's process and configuration. With `default_settings`, it has several shards, and runs without LOAD_TOLERANT."""
 
     def __init__(self, number, folder, region="local", shards=1, metrics=False, default_settings=False):
         self.base_settings = {} if default_settings else LOAD_TOLERANT
-        self.number, self.region, self.shards = number, region, shards
+        self.number, self.region, self.shards = number, region, max(shards, 2) if default_settings else shards
         self.folder = folder / f"n{number}"
         self.folder.mkdir(parents=True)
         self.config = self.folder / "flotilla.yaml"
         self.log = self.folder / "log.txt"
         self.port, self.cluster_port, self.admin_port = free_port(), free_port(), free_port()
-        self.udp_port = free_udp_ports(shards)
+        self.udp_port = free_port(socket.SOCK_DGRAM)
         self.metrics_port = free_port() if metrics else None
         self.bus_address = f"127.0.0.1:{free_port()}"
         self.process = None
@@ -137,10 +137,8 @@ class Node:
             },
             "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN, **settings.get("admin", {})},
             "limit": {**self.base_settings.get("limit", {}), **settings.get("limit", {})},
-            "rtc": {"udp_port": self.udp_port, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
+            "rtc": {"udp_port": self.udp_port, "shards": self.shards, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
         }
-        if self.shards > 1:
-            config["rtc"].update(shards=self.shards, udp_port=f"{self.udp_port}-{self.udp_port + self.shards - 1}")
         if "worker_bus" in settings:
             config["worker_bus"] = {"bind": self.bus_address, **settings["worker_bus"]}
         if "turn" in settings:

@@ -209,7 +209,7 @@ def test_livekit_config_file_and_flags_start_a_node():
         with started_like_livekit(cluster, flags):
             (warning,) = [text for text in node.log.read_text().splitlines() if "no effect" in text]
             assert "audio" in warning and "redis" not in warning and "port_range" not in warning
-            assert f"udp_ports=[{first}" in node.log.read_text()
+            assert f"udp_port={first}" in node.log.read_text()
     cluster.check_logs()
 
 

@@ -22,7 +22,7 @@ def settings(host):
         "admin": {"bind": "0.0.0.0:7891", "token": ADMIN_TOKEN},
         "limit": {"shard_load_percent": 0, "commit_delay": "0s"},
         "room": {"colocate_up_to": 0},
-        "rtc": {"node_ip": host.public, "tcp_port": 7881, "udp_port": "7882-7883", "shards": 2},
+        "rtc": {"node_ip": host.public, "tcp_port": 7881, "shards": 2},
         "tls": {"cert_file": str(folder / "cert.pem"), "key_file": str(folder / "key.pem")},
         "turn": {"enabled": True, "domain": f"{host.name}.test", "udp_port": 3478, "tcp_port": 3478, "tls_port": 443},
     }
@@ -33,7 +33,7 @@ def cloud(tmp_path_factory):
     """A sound cluster on three hosts, and a spare host. Host N has the node N and the public name `nN.test`."""
     with Cloud.running(tmp_path_factory.mktemp("doctor")) as cloud:
         hosts = [cloud.add_host() for _ in range(4)]
-        cloud.open_ports(tcp="443, 3478, 7881, 7891", udp="3478, 7882-7883")
+        cloud.open_ports(tcp="443, 3478, 7881, 7891", udp="3478, 7882")
         # Without a rate limit for ICMP, the router answers each rejected packet.
         cloud.network.run("router", "tee", "/proc/sys/net/ipv4/icmp_ratemask", text="0")
         folder = cloud.folder / "outside"
@@ -139,7 +139,7 @@ def test_proxy_without_upgrade_is_named(cluster):
 @pytest.mark.parametrize("action", ["reject", pytest.param("drop", marks=pytest.mark.long)])
 def test_closed_ports_are_named_with_their_node(cloud, action):
     """The calls reach only node 1, which has only port 443 for media. Node 3 lacks one of its two UDP ports."""
-    rules = f"ip daddr 198.18.1.1 th dport {{ 3478, 7881-7883 }} {action}; ip daddr 198.18.1.3 udp dport 7883 {action}"
+    rules = f"ip daddr 198.18.1.1 th dport {{ 3478, 7881-7882 }} {action}; ip daddr 198.18.1.3 udp dport 7882 {action}"
     failures = {
         "udp": "Open UDP port 788[23]",
         "tcp": "Open TCP port 7881",
@@ -147,7 +147,7 @@ def test_closed_ports_are_named_with_their_node(cloud, action):
         "turn-tcp": "Open TCP port 3478",
         "node 1 udp": "198.18.1.1:7882.*Open UDP port 7882",
         "node 1 tcp": "198.18.1.1:7881.*Open TCP port 7881",
-        "node 3 udp": "198.18.1.3:7883.*Open UDP port 7883",
+        "node 3 udp": "198.18.1.3:7882.*Open UDP port 7882",
     }
     with firewall(cloud, "router", rules):
         doctor(outside(cloud), "wss://n1.test", *ADMIN, failures=failures)
@@ -163,7 +163,7 @@ def test_private_address_and_forbidden_turn_peer_are_named(cloud):
 
 @pytest.mark.long
 def test_small_mtu_is_named(cloud):
-    with firewall(cloud, "router", "udp dport 7882-7883 meta length > 1150 @th,64,2 2 drop"):
+    with firewall(cloud, "router", "udp dport 7882 meta length > 1150 @th,64,2 2 drop"):
         doctor(outside(cloud), "wss://n1.test", failures={"udp": "no media arrives.*1,250 bytes"})
 
 

@@ -125,7 +125,7 @@ def test_livekit_file_for_a_vm_gives_a_udp_call_inside_the_port_range(cloud, hos
 
     line = host.wait_for_line("node is up")
     assert f"media_addresses=[{host.public}" in line
-    assert 50000 <= int(re.search(r"udp_ports=\[(\d+)", line)[1]) <= 60000
+    assert 50000 <= int(re.search(r"udp_port=(\d+)", line)[1]) <= 60000
     for participant in call(cloud, host, host):
         assert {path["kind"] for path in participant["paths"]} == {"udp"}, participant
 
@@ -187,7 +187,7 @@ def test_bad_file_fails_the_start_and_the_check(host, settings, parts):
 def test_relays_use_the_advertised_address_behind_a_nat_without_hairpinning(cloud, hosts):
     for host in hosts:
         configure(host, {"rtc": {"node_ip": host.public}, "room": {"colocate_up_to": 0}}, advertise=f"{host.ip}:7890")
-    cloud.open_ports(tcp="7880", udp="7882-7945")
+    cloud.open_ports(tcp="7880", udp="7882")
     form(hosts)
 
     participants = call(cloud, hosts[0], hosts[1])
@@ -201,7 +201,7 @@ def test_blocked_relay_port_shows_in_the_log_the_status_and_the_readiness(cloud,
     form(hosts)
     blocked = hosts[2]
 
-    rules = "table ip wall { chain arriving { type filter hook input priority 0; udp dport 7882-7945 drop; }; }\n"
+    rules = "table ip wall { chain arriving { type filter hook input priority 0; udp dport 7882 drop; }; }\n"
     cloud.network.run(blocked.name, "nft", "-f", "-", text=rules)
 
     blocked.wait_for_http("/readyz", 503, "relays")

@@ -234,7 +234,11 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
                 node.client_url.clone(),
                 node.cluster_address.clone(),
                 node.admin_address.clone(),
-                node.relay_addresses.join(" "),
+                node.relay_addresses
+                    .chunk_by(String::eq)
+                    .map(|same| &*same[0])
+                    .collect::<Vec<_>>()
+                    .join(" "),
                 node.version.clone(),
             ],
         );

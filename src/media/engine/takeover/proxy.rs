@@ -69,6 +69,16 @@ impl ProxyTable {
             .count()
     }
 
+    pub(crate) fn serves(&self, now: Instant, path: Path) -> bool {
+        path_key(path)
+            .and_then(|key| self.served.get(&key))
+            .is_some_and(|proxied| proxied.until > now)
+    }
+
+    pub(crate) fn paths(&self) -> impl Iterator<Item = Path> {
+        self.served.values().map(|proxied| proxied.path)
+    }
+
     fn serve(&mut self, now: Instant, path: Path, to: NodeId) {
         // Remove expired entries only when the map is full, which amortizes the cost of the scan.
         if self.served.len() == self.served.capacity() {

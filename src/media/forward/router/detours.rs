@@ -1,25 +1,37 @@
 //! Detours route relay packets through a third node while a direct link is down. This module
 //! configures the router's own detours and forwards transit packets for other nodes.
 
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use flotilla_model::id::NodeId;
 
 use crate::discard::Discard;
 use crate::forward::router::{Router, RouterConfig};
-use crate::relay::keys::LinkEnd;
+use crate::relay::keys::{self, LinkEnd};
 use crate::relay::link::Link;
 use crate::relay::transit::{self, Detour, TransitKey};
 use crate::wire::Wire;
 
 impl Router {
-    /// Authenticates a packet on a detour through this node, and forwards the inner relay packet to
-    /// its destination node.
-    pub(super) fn forward_transit<W: Wire>(
-        &mut self,
-        bytes: &mut [u8],
-        wire: &mut W,
-    ) -> Result<(), Discard> {
+    /// Whether a relay packet is for this shard. The header of a transit packet names no shard, so its tag decides.
+    pub(crate) fn has_key_for(&mut self, bytes: &[u8]) -> bool {
+        if transit::is_transit(bytes) {
+            return self
+                .transit_key(bytes)
+                .is_ok_and(|(key, _)| key.verify(bytes).is_ok());
+        }
+        keys::head(bytes)
+            .ok()
+            .is_none_or(|(tag, _)| self.tags.contains_key(&tag))
+    }
+
+    pub(crate) fn key_identifiers(&self) -> impl Iterator<Item = u32> {
+        self.tags.keys().copied()
+    }
+
+    /// Returns the key of a packet on a detour through this node, and the address of its destination.
+    fn transit_key(&mut self, bytes: &[u8]) -> Result<(&mut TransitKey, SocketAddr), Discard> {
         let (header, _) = transit::head(bytes)?;
         let known = |node| {
             let link = self.links.get(&node).filter(|link| !link.is_removed);
@@ -41,8 +53,19 @@ impl Router {
         if transit_key.boot != from.boot {
             *transit_key = new();
         }
-        let inside = transit_key.open(bytes)?;
-        wire.send_relay(target.address, |buffer| {
+        Ok((transit_key, target.address))
+    }
+
+    /// Authenticates a packet on a detour through this node, and forwards the inner relay packet to
+    /// its destination node.
+    pub(super) fn forward_transit<W: Wire>(
+        &mut self,
+        bytes: &mut [u8],
+        wire: &mut W,
+    ) -> Result<(), Discard> {
+        let (key, target) = self.transit_key(bytes)?;
+        let inside = key.open(bytes)?;
+        wire.send_relay(target, |buffer| {
             let Some(room) = buffer.get_mut(..inside.len()) else {
                 return 0;
             };

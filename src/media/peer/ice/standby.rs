@@ -132,6 +132,21 @@ impl StandbyTable {
         Some(session.path())
     }
 
+    /// Returns the verified sources of the session that a check or a response names.
+    pub(crate) fn sources_for(&self, bytes: &[u8]) -> Option<&[Path]> {
+        let id = match request_ufrag(bytes) {
+            Some(ufrag) => self.by_ufrag.get(ufrag),
+            None => self.by_transaction.get(bytes.get(8..20)?),
+        };
+        Some(&self.sessions.get(id?)?.sources)
+    }
+
+    pub(crate) fn paths(&self) -> impl Iterator<Item = Path> {
+        self.sessions
+            .values()
+            .flat_map(|session| session.sources.iter().copied())
+    }
+
     /// Whether the session's client has reached this node.
     pub(crate) fn is_reachable(&self, id: PeerId) -> bool {
         self.sessions

@@ -92,7 +92,7 @@ fn address(port: u16) -> Path {
 
 fn agent(now: Instant) -> (IceAgent, Credentials, ChaCha8Rng) {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
-    let mut agent = IceAgent::new(IceTimeouts::default(), &mut rng);
+    let mut agent = IceAgent::new(0, IceTimeouts::default(), &mut rng);
     agent.set_remote(now, "them", "their password");
     let local = agent.local().clone();
     (agent, local, rng)
@@ -453,7 +453,7 @@ fn ice_credentials_and_nominated_candidate_pair_survive_a_proxied_takeover() {
     let now = crate::test_epoch();
     let timeouts = IceTimeouts::default();
     let client = SocketAddr::from(([192, 0, 2, 7], 5000));
-    let mut before = IceAgent::new(timeouts, &mut rng);
+    let mut before = IceAgent::new(0, timeouts, &mut rng);
     assert!(before.path_snapshot().is_none(), "there is no path");
     before.set_remote(now, "them", "their password");
     let credentials = before.local().clone();
@@ -465,7 +465,7 @@ fn ice_credentials_and_nominated_candidate_pair_survive_a_proxied_takeover() {
     assert_eq!((path.client, path.local()), (client, Some(1)));
 
     let kind = PathKind::Proxied { proxy: 0, local: 1 };
-    let mut after = IceAgent::new(timeouts, &mut rng);
+    let mut after = IceAgent::new(0, timeouts, &mut rng);
     after.restore(now, &PathSnapshot { kind, ..path });
     let new_path = Path::new(client, kind);
     assert_eq!(after.remote(), Some(new_path));

@@ -26,6 +26,7 @@ fn config(channels: ChannelPlan) -> TransportConfig {
         static CERTIFICATE: Arc<Certificate> = Arc::new(Certificate::generate().expect("generates"));
     }
     TransportConfig {
+        shard: 0,
         ice_checks: None,
         rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
         certificate: CERTIFICATE.with(Clone::clone),
