@@ -1,21 +1,33 @@
 #!/usr/bin/env bash
-# Archives the release builds of `flotilla` and `flotilla-load` from the given target folder, and checks that they start.
-# Also builds the Debian package, if `dpkg-deb` is installed.
+# Archives the release builds of `flotilla` and `flotilla-load`. For Linux, it also builds the Debian package if it can.
+#
+#   tests/package.sh TARGET_FOLDER [PLATFORM]
+#
+# PLATFORM is the Rust target of a cross-build, which its linker has stripped. Without it, the programs must start.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-target=$(realpath "$1")
+target=$(cd "$1" && pwd)
+cross=${2:-}
+platform=${cross:-$(rustc --print host-tuple)}
 
-version=$("$target/release/flotilla" --version | awk '{ print $2 }')
-name=flotilla-$version-$(uname -s | tr '[:upper:]' '[:lower:]')-$(uname -m)
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+system=$(cut -d - -f 3 <<<"$platform")
+name=flotilla-$version-$system-${platform%%-*}
 folder=$target/package/$name
 rm -rf "$folder"
 mkdir -p "$folder"
 for program in flotilla flotilla-load; do
-  strip --strip-all -o "$folder/$program" "$target/release/$program"
-  "$folder/$program" --version >/dev/null
+  cp "$target/$cross/release/$program" "$folder"
+  if [[ ! $cross ]]; then
+    strip "$folder/$program"
+    "$folder/$program" --version >/dev/null
+  fi
 done
 cp LICENSE README.md "$folder"
-tar --create --xz --owner=0 --group=0 --file "$target/package/$name.tar.xz" --directory "$target/package" "$name"
+if [[ $(tar --version) == *GNU* ]]; then owner=(--owner=0 --group=0); else owner=(--uid 0 --gid 0); fi
+tar -cJf "$target/package/$name.tar.xz" "${owner[@]}" -C "$target/package" "$name"
 
-du --apparent-size --human-readable "$target/package/$name.tar.xz" "$folder"/flotilla*
-if command -v dpkg-deb >/dev/null; then deploy/debian/build.sh "$folder/flotilla" "$target/package" "$folder/flotilla-load"; fi
+du -h "$target/package/$name.tar.xz" "$folder"/flotilla*
+if [[ $system == linux && $(uname -s) == Linux ]] && command -v dpkg-deb >/dev/null; then
+  deploy/debian/build.sh "$folder/flotilla" "$target/package" "$folder/flotilla-load"
+fi

@@ -15,16 +15,17 @@ fail() {
 at_least() {
   local name=$1 minimum=$2 url=$3
   version=$("${@:4}" 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)+' | head -n 1)
-  printf '%s\n' "$minimum" "${version:-0}" | sort --version-sort --check=quiet ||
+  printf '%s\n' "$minimum" "${version:-0}" | sort -t . -k 1,1n -k 2,2n -k 3,3n -C ||
     fail "$name $minimum or newer is required, found ${version:-none} (see $url)"
 }
 
-[ "$(uname -s)" = Linux ] || fail "Linux is required, found $(uname -s)" || exit
+system=$(uname -s)
+[[ $system == Linux || $system == Darwin ]] || fail "Linux or macOS is required, found $system" || exit
 for tool; do
   case $tool in
   rust)
     at_least Rust "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)" https://rustup.rs cargo --version
-    command -v cc >/dev/null || fail "a C compiler is required (Debian: apt install build-essential)"
+    command -v cc >/dev/null || fail "a C compiler is required (Debian: apt install build-essential; macOS: xcode-select --install)"
     ;;
   node)
     at_least Node.js 20.19 https://nodejs.org node --version || continue
@@ -38,7 +39,7 @@ for tool; do
       fail "Python's venv module is required (Debian: apt install python3-venv)"
     ;;
   go) at_least Go 1.26 https://go.dev/dl go version ;;
-  root) ((EUID == 0)) || fail "this target needs root; \`make test\` runs without it" ;;
+  root) [[ $system == Linux && $EUID == 0 ]] || fail "this target needs root on Linux; \`make test\` runs without it" ;;
   *) fail "unknown prerequisite: $tool" ;;
   esac
 done

@@ -56,6 +56,28 @@ jobs:
           name: artifacts
           path: artifacts
 
+  # This job has never run: it was written without a Mac. Remove `continue-on-error` once it passes.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 20
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: make program
+      - run: |
+          make demo &
+          curl --fail --retry 60 --retry-all-errors --retry-delay 1 http://127.0.0.1:7880/demo/api/cluster
+          pkill -f 'flotilla demo'
+      - run: make test
+
   deny:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds a Debian package from a `flotilla` binary for this machine, and prints the package's path.
+# Builds a Debian package from a `flotilla` binary for amd64 or arm64, and prints the package's path.
 #
 #   deploy/debian/build.sh BINARY FOLDER [LOAD_GENERATOR]
 set -euo pipefail
@@ -20,16 +20,26 @@ install -D -m 644 sysctl.conf "$root/usr/lib/sysctl.d/10-flotilla.conf"
 install -D -m 644 ../../LICENSE "$root/usr/share/doc/flotilla/copyright"
 install -D -m 644 -t "$root/usr/share/doc/flotilla/examples" ../balancers/*
 install -D -t "$root/DEBIAN" postinst prerm postrm
-for pair in bash:bash-completion/completions/flotilla zsh:zsh/vendor-completions/_flotilla \
-  fish:fish/vendor_completions.d/flotilla.fish; do
-  file=$root/usr/share/${pair#*:}
-  mkdir -p "$(dirname "$file")"
-  "$binary" completion "${pair%:*}" >"$file"
-done
+case $(LC_ALL=C readelf --file-header "$binary") in
+*X86-64*) architecture=amd64 emulator=qemu-x86_64 ;;
+*AArch64*) architecture=arm64 emulator=qemu-aarch64 ;;
+*) echo "error: $binary is for neither amd64 nor arm64" >&2 && exit 1 ;;
+esac
+if [[ $architecture == "$(dpkg --print-architecture)" ]]; then emulator=; fi
+if [[ ! $emulator ]] || $emulator "$binary" --version &>/dev/null; then
+  for pair in bash:bash-completion/completions/flotilla zsh:zsh/vendor-completions/_flotilla \
+    fish:fish/vendor_completions.d/flotilla.fish; do
+    file=$root/usr/share/${pair#*:}
+    mkdir -p "$(dirname "$file")"
+    $emulator "$binary" completion "${pair%:*}" >"$file"
+  done
+else
+  echo "note: the package gets no shell completions, because $emulator cannot run the binary" >&2
+fi
 
-version=$("$binary" --version | awk '{ print $2 }')
-architecture=$(dpkg --print-architecture)
-glibc=$(objdump --private-headers "$root"/usr/bin/* | sed -n 's/.*GLIBC_\([0-9.]*\)$/\1/p' | sort --version-sort | tail -1)
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' ../../Cargo.toml)
+# A static binary names no version of glibc.
+glibc=$(readelf --version-info "$root"/usr/bin/* | sed -n 's/.*Name: GLIBC_\([0-9.]*\) .*/\1/p' | sort --version-sort | tail -1)
 echo /etc/flotilla/flotilla.yaml >"$root/DEBIAN/conffiles"
 cat >"$root/DEBIAN/control" <<CONTROL
 Package: flotilla
@@ -37,7 +47,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: ${MAINTAINER:-Flotilla maintainers <flotilla@example.org>}
 Installed-Size: $(du --summarize --apparent-size -k "$root" | cut -f1)
-Depends: libc6${glibc:+ (>= $glibc)}, libgcc-s1, passwd
+Depends: ${glibc:+libc6 (>= $glibc), libgcc-s1, }passwd
 Recommends: ca-certificates
 Section: net
 Priority: optional

@@ -280,14 +280,14 @@ async fn second_takeover_does_not_proxy_packets_through_the_first_home() -> Resu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suspended_node_is_declared_lost_even_in_a_region_without_participants() -> Result<()> {
-    let specs = [1, 2, 3].map(|node| NodeSpec {
-        address: [127, 0, 0, node].into(),
+    let ports = [free_tcp()?, free_tcp()?, free_tcp()?];
+    let specs = ports.map(|port| NodeSpec {
+        environment: vec![("FLOTILLA_PROMETHEUS_PORT".into(), port.to_string())],
         ..NodeSpec::here()
     });
-    let port = free_tcp()?;
-    let mut cluster = Cluster::start_at(&specs, &json!({ "prometheus": { "port": port } }))?;
-    let is_idle = |node: u64| -> Result<bool> {
-        let url = format!("http://127.0.0.{node}:{port}/metrics");
+    let mut cluster = Cluster::start_at(&specs, &json!({}))?;
+    let is_idle = |node: usize| -> Result<bool> {
+        let url = format!("http://127.0.0.1:{}/metrics", ports[node - 1]);
         let text = agent().get(url).call()?.body_mut().read_to_string()?;
         let gauge = text
             .lines()

@@ -5,10 +5,20 @@
 //! kernel. Each process runs one simulation, so runs share no state.
 
 #![expect(unsafe_code, reason = "overrides libc functions")]
-#![expect(unreachable_pub, reason = "exported to the linker")]
+#![cfg_attr(
+    target_os = "linux",
+    expect(unreachable_pub, reason = "exported to the linker")
+)]
+#![cfg_attr(
+    not(target_os = "linux"),
+    expect(dead_code, reason = "the overrides need Linux")
+)]
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+
+#[cfg(not(target_os = "linux"))]
+use libc::clock_gettime;
 
 /// Wall clock at the start of every simulation: 1 January 2027.
 const EPOCH_SECS: i64 = 1_798_761_600;
@@ -33,8 +43,11 @@ pub(crate) fn set_elapsed(elapsed: Duration) {
 
 /// Kills this process when its parent exits, so that an interrupted run leaves no orphans.
 pub(crate) fn end_with_parent() {
+    #[cfg(target_os = "linux")]
     // SAFETY: this `prctl` call takes a signal number and accesses no memory.
-    unsafe { libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) };
+    unsafe {
+        libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL)
+    };
 }
 
 /// Limits the CPU time of this process. A busy loop stops the virtual clock, so no simulated
@@ -59,7 +72,7 @@ fn kernel_time(clock: libc::clockid_t) -> Duration {
         tv_nsec: 0,
     };
     // SAFETY: `time` is a valid `timespec` for the kernel to write.
-    unsafe { libc::syscall(libc::SYS_clock_gettime, clock, &raw mut time) };
+    unsafe { clock_gettime(clock, &raw mut time) };
     let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), nanos)
 }
@@ -77,6 +90,7 @@ fn draw() -> u64 {
 ///
 /// # Safety
 /// `buffer` must be valid for writes of `length` bytes.
+#[cfg(target_os = "linux")]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(
     buffer: *mut libc::c_void,
@@ -100,6 +114,7 @@ pub unsafe extern "C" fn getrandom(
 ///
 /// # Safety
 /// `time` must point to a writable `timespec`.
+#[cfg(target_os = "linux")]
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(
     clock: libc::clockid_t,

@@ -85,6 +85,10 @@ fn seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    if !cfg!(target_os = "linux") {
+        eprintln!("this simulation replaces functions of libc, and runs only on Linux");
+        return ExitCode::SUCCESS;
+    }
     match options.child {
         Some(seed) => simulate(seed, &options),
         None => sweep::run(&options),
