@@ -4,7 +4,8 @@
 #   setup.sh python   the Python SDK and pytest, inside the repository
 #   setup.sh sdks     all Python and JavaScript SDKs, inside the repository
 #   setup.sh system   Debian packages for `make test-system`; needs root if one is missing
-#   setup.sh long     additional Debian packages, OkHttp and an S3 server for `make test-long`; needs root and micromamba
+#   setup.sh long     additional Debian packages, OkHttp, an S3 server and applications for `make test-long`; needs root and micromamba
+#   setup.sh deploy   Debian packages and the Python SDK for `make deploy-check`; needs root if one is missing
 #   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -49,6 +50,14 @@ pip_install() {
   "$venv/bin/python" -m pip --python "$1" install --quiet --disable-pip-version-check "${@:2}"
 }
 
+# usage: npm_install FOLDER
+npm_install() {
+  cmp -s "$1/package-lock.json" "$1/node_modules/.installed" && return
+  echo "installing the packages of $1/package.json into $1/node_modules"
+  (cd "$1" && npm ci --silent)
+  cp "$1/package-lock.json" "$1/node_modules/.installed"
+}
+
 install_python_sdk() {
   cmp -s "$python/requirements.txt" "$venv/requirements.txt" && return
   echo "installing $(xargs <"$python/requirements.txt") into $venv"
@@ -68,12 +77,8 @@ install_other_sdks() {
     cat "$python"/{oldest,agents}.txt >"$venv/others.txt"
   fi
   # `@livekit/agents` has its own package, because it needs another version of `@livekit/rtc-node`.
-  for package in "$js" "$js/agents"; do
-    cmp -s "$package/package-lock.json" "$package/node_modules/.installed" && continue
-    echo "installing the JavaScript SDKs into $package/node_modules"
-    (cd "$package" && npm ci --silent)
-    cp "$package/package-lock.json" "$package/node_modules/.installed"
-  done
+  npm_install "$js"
+  npm_install "$js/agents"
 }
 
 # LiveKit's Android SDK uses OkHttp 4, and Debian has only version 3.
@@ -100,7 +105,20 @@ install_s3_server() {
   micromamba create --yes --quiet --prefix "$PWD/$venv/seaweedfs" --override-channels --channel conda-forge "seaweedfs=$version"
 }
 
-for part in "${@:?name python, sdks, system, long or bench}"; do
+# Each application has its own environment, so that it cannot change the versions that other tests use.
+install_applications() {
+  for name in synapse pipecat; do
+    cmp -s "$python/$name.txt" "$venv/$name/installed" && continue
+    echo "installing $(xargs <"$python/$name.txt") into $venv/$name"
+    rm -rf "${venv:?}/$name"
+    python3 -m venv --without-pip "$venv/$name"
+    pip_install "$venv/$name" --no-compile -r "$python/$name.txt"
+    cp "$python/$name.txt" "$venv/$name/installed"
+  done
+  npm_install "$js/element-call"
+}
+
+for part in "${@:?name python, sdks, system, long, deploy or bench}"; do
   case $part in
   python) install_python_sdk ;;
   sdks)
@@ -118,6 +136,12 @@ for part in "${@:?name python, sdks, system, long or bench}"; do
     install_python_sdk
     install_okhttp
     install_s3_server
+    install_applications
+    ;;
+  deploy)
+    install_packages mmdebstrap:mmdebstrap busybox:busybox caddy:caddy redis-server:redis-server ip:iproute2 \
+      nft:nftables ps:procps openssl:openssl cc:gcc strip:binutils promtool:prometheus
+    install_python_sdk
     ;;
   bench) install_packages etcd:etcd-server ethtool:ethtool haproxy:haproxy redis-server:redis-server ;;
   *) echo "error: unknown part: $part" >&2 && exit 2 ;;
