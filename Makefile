@@ -76,8 +76,8 @@ bench: need-root+rust+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup page
 		$(if $(QUICK),--room-rounds 1 --turns 6 --scenes video:250 --scenes audio:500 --livekit-video-only) $(BENCH_ARGS)
 	$(TARGET)/release/chaos region-latency $(if $(QUICK),--seconds 5)
 
-package: build-release ## build a release archive and a Debian package
-	tests/package.sh $(TARGET)
+package: $(if $(PLATFORM),build-cross,build-release) ## build a release archive and a Debian package (PLATFORM=aarch64-unknown-linux-musl)
+	tests/package.sh $(TARGET) $(PLATFORM)
 
 help-all: ## list all targets
 	@$(call LIST)
@@ -221,6 +221,9 @@ rolling-upgrade: need-root setup build ## upgrade and roll back during a call, t
 	tests/previous.sh $(TARGET)/previous $(OLD)
 	$(TARGET)/debug/chaos rolling-upgrade --old $(TARGET)/previous/flotilla --back $(UPGRADE_ARGS)
 
+deploy-check: need-root+python $(if $(FLOTILLA_BIN),,build) ## install under Docker, systemd and Kubernetes (PART=swap, ONLY=pattern)
+	FLOTILLA_BIN=$(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) tests/deploy/run.sh '$(PART)' '$(value ONLY)'
+
 chaos: need-root+go setup build ## inject every kind of fault; about two hours
 	$(TARGET)/debug/chaos matrix $(CHAOS_ARGS)
 
@@ -261,6 +264,11 @@ build: need-rust page
 
 build-release: need-rust page
 	$(BUILD_RELEASE) --bin flotilla --bin flotilla-load
+
+# Zig compiles C and links for the other platform. See "Platforms" in docs/deployment.md.
+CROSS_BUILD = cargo zigbuild --target $(PLATFORM)
+build-cross: need-rust page
+	CARGO_PROFILE_RELEASE_STRIP=true $(CROSS_BUILD) --release --package flotilla-cli --package flotilla-load --bins
 
 # Builds the servers in BENCHMARKED, except those that the caller names.
 build-benchmarked: $(if $(FLOTILLA_BIN),,build-release) $(if $(LIVEKIT_SERVER),,livekit-suite-build)

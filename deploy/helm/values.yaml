@@ -22,9 +22,12 @@ config:
   port: 7880
   rtc:
     tcp_port: 7881
-    # A node uses one port per core.
-    udp_port: 7882-7945
+    udp_port: 7882
     use_external_ip: true
+  signal:
+    # A Service routes to a dead machine for up to 55 s, and native SDKs try to resume only once. They must wait longer.
+    # Media and data continue meanwhile. Behind a proxy that checks each pod itself, use 15.
+    ping_timeout: 70
 
 # The Service for signalling and the server API. Point your Ingress or Gateway at it.
 service:
