@@ -49,6 +49,9 @@ impl Maintenance {
         let core = &self.group.core;
         let mut tick = aligned_interval(EXPIRE_TICK);
         loop {
+            self.group
+                .watch_until(|state| state.next_deadline().is_some())
+                .await;
             tick.tick().await;
             let due = core.history.state().next_deadline();
             if due.is_none_or(|due| due > core.config.clock.steady()) || !core.raft.is_leader() {

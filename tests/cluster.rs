@@ -106,7 +106,8 @@ impl Node {
         let (port, cluster, admin, udp) = if spec.namespace.is_some() {
             (7880, 7890, 7891, 7882)
         } else {
-            let udp = free_udp(1)?;
+            // Version 0.1.0 takes a port for each shard.
+            let udp = free_udp(2)?;
             (free_tcp()?, free_tcp()?, free_tcp()?, udp)
         };
         let address = spec.address;

@@ -162,7 +162,7 @@ impl ConfigArgs {
             .map(|(key, value)| (key.as_str(), value.clone()))
             .collect();
         if let Some(keys) = self.keys.as_ref().filter(|keys| !keys.is_empty()) {
-            let keys = serde_norway::from_str(keys).context("--keys")?;
+            let keys = flotilla_config::yaml::parse("--keys", keys)?;
             given.push(("keys", keys));
         }
         if let Some(path) = &self.key_file {
@@ -236,6 +236,14 @@ impl ConfigArgs {
         flotilla_node::run::assign_node_id(&mut config);
         if config.is_single {
             livekit::ignore_unusable(&mut config);
+            // A command must reach this node, even if another one has the default port. A start passes its own default.
+            if defaults.is_empty()
+                && config.admin_bind == std::net::SocketAddr::from(([127, 0, 0, 1], 7891))
+                && let Some(address) =
+                    flotilla_node::data_dir::DataDir::stored_admin_address(&config.data_dir)
+            {
+                config.admin_bind = address;
+            }
         }
         Ok(config)
     }

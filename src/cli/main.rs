@@ -25,7 +25,10 @@ fn main() -> ExitCode {
                 return ExitCode::from(*status);
             }
             report(&error);
-            if error.is::<flotilla_config::ConfigError>()
+            // A file that cannot be read may be on a disk that is not mounted yet.
+            if error
+                .downcast_ref()
+                .is_some_and(|error| !matches!(error, flotilla_config::ConfigError::Read { .. }))
                 && std::env::var_os("NOTIFY_SOCKET").is_some()
             {
                 return ExitCode::from(EX_CONFIG);

@@ -43,6 +43,9 @@ pub(crate) const SECURITY_KEYS: &[&str] = &[
     "admin.tls.client_ca_file",
 ];
 
+pub(crate) const EMPTY: &str =
+    "is empty, which disables the protection: set a value, or remove the key";
+
 /// Refuses empty values for [`SECURITY_KEYS`], such as `token: ${UNSET_VARIABLE}`.
 pub(crate) fn check_not_empty(root: &Value) -> Result<(), ConfigError> {
     for path in SECURITY_KEYS {
@@ -54,8 +57,7 @@ pub(crate) fn check_not_empty(root: &Value) -> Result<(), ConfigError> {
             _ => false,
         };
         if is_empty {
-            let reason = "is empty, which disables the protection: set a value, or remove the key";
-            return Err(ConfigError::value(path, reason));
+            return Err(ConfigError::value(path, EMPTY));
         }
     }
     Ok(())

@@ -22,6 +22,7 @@ struct RoomSection {
 
 #[derive(Deserialize)]
 struct CodecSpec {
+    #[serde(default)]
     mime: String,
     fmtp_line: Option<String>,
 }

@@ -28,7 +28,7 @@ mod shards;
 mod single;
 pub mod strict;
 mod value;
-mod yaml;
+pub mod yaml;
 
 pub use addresses::{AddressConfig, ExternalIp};
 pub use bus::{BusConfig, RedisConfig, RedisLogin, RedisTls, RedisTopology};
@@ -418,6 +418,9 @@ impl Config {
         let prometheus_auth =
             access::metrics_credentials(file.prometheus.username, file.prometheus.password)?;
         if prometheus_auth.is_none() && root["prometheus"].get("password").is_some() {
+            if !is_single {
+                return Err(ConfigError::value("prometheus.password", access::EMPTY));
+            }
             ignored.push(strict::Ignored::new(
                 "prometheus.password",
                 "it is empty, so the metrics need no authentication",
@@ -589,6 +592,7 @@ fn text(value: &Value) -> Option<String> {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
         Value::Bool(value) => Some(value.to_string()),
+        Value::Tagged(tagged) => text(&tagged.value),
         _ => None,
     }
 }

@@ -84,7 +84,7 @@ struct RoomSection {
     audience_after: Option<u32>,
     colocate_up_to: Option<u32>,
     audience_deliveries_per_second: Option<u32>,
-    room_configurations: BTreeMap<String, RoomConfigClaim>,
+    room_configurations: BTreeMap<String, Option<RoomConfigClaim>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -154,7 +154,12 @@ impl Services {
         }
         let presets = file.room.room_configurations.into_iter();
         let room_presets: BTreeMap<_, _> = presets
-            .map(|(name, given)| (name, RoomTemplate::from(&given)))
+            .map(|(name, given)| {
+                (
+                    name,
+                    given.as_ref().map(RoomTemplate::from).unwrap_or_default(),
+                )
+            })
             .collect();
         let for_rooms = webhooks.for_rooms();
         let of_rooms = room_presets.values().map(|preset| {

@@ -37,6 +37,9 @@ pub(crate) fn load(mut root: Value, mut ignored: Vec<Ignored>) -> Result<Config,
             .for_each(clear_negative_numbers);
     }
     select_keys(&mut root, &mut ignored);
+    if get(&root, "turn.enabled").is_none_or(|value| yaml::boolean(value) == Some(false)) {
+        set(&mut root, "turn", Value::Null);
+    }
     // LiveKit's `bind_addresses` are for HTTP alone, so a proxy on loopback does not hide the media.
     set_default(&mut root, "rtc.bind_address", wildcard().to_string().into());
     loop {
@@ -210,6 +213,15 @@ mod tests {
 
     #[test]
     fn scalars_have_the_type_that_their_key_needs() {
+        for digits in [32, 64] {
+            let secret = "1234".repeat(digits / 4);
+            assert_eq!(
+                load(&format!("keys:\n  a: {secret} # old"))
+                    .expect("is valid")
+                    .secret_of("a"),
+                Some(&*secret)
+            );
+        }
         let text = "region: 1\nkey_file: ''\nturn:\nrtc: {<<: {tcp_port: 7_000}, stun_servers: , node_ip: ''}\n\
             room: {auto_create: no, empty_timeout: 1e+06}\nlimit: {max_room_name_length: -1}\n\
             prometheus: {port: 0, username: '', password: ''}\n---\nanother: document";

@@ -152,7 +152,9 @@ pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
                 |text: &String| ["tcp://", "udp://"].iter().any(|one| text.starts_with(one));
             // Compose passes an unset variable as an empty one. Only a protection must not vanish silently.
             let is_unset = |text: &String| {
-                text.is_empty() && !crate::access::SECURITY_KEYS.contains(&key.path)
+                text.is_empty()
+                    && !crate::access::SECURITY_KEYS.contains(&key.path)
+                    && !["prometheus.username", "prometheus.password"].contains(&key.path)
             };
             if let Some(text) = lookup(&name).filter(|text| !is_link(text) && !is_unset(text)) {
                 set(root, key.path, value_of(key.shape, &text));

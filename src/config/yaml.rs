@@ -10,8 +10,12 @@ use serde_norway::{Error, Value};
 use crate::{ConfigError, text, value};
 
 /// Parses the first document of `text`, and resolves its merge keys.
-pub(crate) fn parse(origin: &str, text: &str) -> Result<Value, ConfigError> {
-    let first = serde_norway::Deserializer::from_str(text).next();
+///
+/// # Errors
+/// The text is not YAML. The error names `origin`.
+pub fn parse(origin: &str, text: &str) -> Result<Value, ConfigError> {
+    let text: String = text.split_inclusive('\n').map(quote_long_number).collect();
+    let first = serde_norway::Deserializer::from_str(&text).next();
     let parsed = first.map_or(Ok(Value::Null), Value::deserialize);
     parsed
         .and_then(|mut root| root.apply_merge().map(|()| root))
@@ -19,6 +23,21 @@ pub(crate) fn parse(origin: &str, text: &str) -> Result<Value, ConfigError> {
             origin: origin.to_owned(),
             reason: error.to_string(),
         })
+}
+
+/// Quotes a secret that has only digits. The parser would refuse or round a number beyond 64 bits.
+fn quote_long_number(line: &str) -> String {
+    match line
+        .split_once(": ")
+        .and_then(|(_, rest)| rest.split_whitespace().next())
+    {
+        Some(word)
+            if word.bytes().all(|byte| byte.is_ascii_digit()) && word.parse::<u64>().is_err() =>
+        {
+            line.replacen(&format!(" {word}"), &format!(" '{word}'"), 1)
+        }
+        _ => line.to_owned(),
+    }
 }
 
 /// Deserializes the tree. A key without a value has its default. An error names the offending key.

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 const OWNER: &str = "node.json";
+const ADMIN_ADDRESS: &str = "admin.address";
 const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
 /// Exists from a recovery until the first start after it.
@@ -174,6 +175,23 @@ impl DataDir {
     #[must_use]
     pub fn stored_region(path: &Path) -> Option<String> {
         Self::stored_owner(path)?.region
+    }
+
+    /// Returns the admin address that the single node with the directory at `path` has last used.
+    #[must_use]
+    pub fn stored_admin_address(path: &Path) -> Option<std::net::SocketAddr> {
+        fs::read_to_string(path.join(ADMIN_ADDRESS))
+            .ok()?
+            .parse()
+            .ok()
+    }
+
+    /// Stores the address for [`Self::stored_admin_address`].
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn set_admin_address(&self, address: &str) -> Result<(), DataDirError> {
+        self.write(ADMIN_ADDRESS, address.as_bytes())
     }
 
     fn stored_owner(path: &Path) -> Option<Owner> {

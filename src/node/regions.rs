@@ -109,6 +109,9 @@ impl Remote {
                 mesh.use_link(node);
             }
             mesh.close_unused(std::time::Instant::now());
+            self.group
+                .watch_until(|state| state.all_nodes().nth(1).is_some())
+                .await;
             interval.tick().await;
         }
     }

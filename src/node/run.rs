@@ -145,8 +145,9 @@ impl Node {
         let id = NodeId(config.node_id);
         let boot = BootId(rand::random_range(1..=u64::MAX));
         let metrics = Metrics::new(id)?;
-        let ports = Ports::open(&config)?;
+        // This raises the limit of open files, which the sockets of many shards need.
         let admission = Admission::new(&config, &metrics);
+        let ports = Ports::open(&config)?;
         admin::check(ports.admin.local_addr()?, api::admin_access(&config)?)?;
         let external = external_ip::discover(&config).await?;
         let addresses = Addresses::of(&config, &ports, external).await?;
@@ -156,7 +157,7 @@ impl Node {
         {
             warn!("{weakness}");
         }
-        let redis = Redis::of(&config)?;
+        let redis = Redis::of(&config, bootstrap)?;
         host::leave_root(&config)?;
         host::check_recording_directory(&config)?;
         let temporary_state = host::temporary_state(&config)?;
@@ -538,7 +539,7 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     admin::check(config.admin_bind, api::admin_access(config)?)?;
     channels(config, &Secrets::of(config)?)?;
     ports::check_distinct(config)?;
-    Redis::of(config)?;
+    Redis::of(config, BootstrapMode::Never)?;
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
     if public.is_empty() || config.addresses.external_ip.is_some() {

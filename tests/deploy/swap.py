@@ -118,9 +118,10 @@ def change_address(_call):
 
 
 def restart(call):
+    """The SDK tries its one resume while no process has the port. So it joins again, and the sound must return."""
     compose("restart")
     wait_until_ready()
-    return call.path if IS_LIVEKIT else call.end(gap=20)
+    return call.path if IS_LIVEKIT else call.end(gap=20, may_rejoin=True)
 
 
 def edit_file(call):

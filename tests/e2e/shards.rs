@@ -73,7 +73,7 @@ async fn media_is_relayed_between_nodes_on_every_shard() -> Result<()> {
         let expected = cluster.nodes[1].udp_port;
         ensure!(
             !ports.is_empty() && ports.iter().all(|port| *port == expected),
-            "room {room} is on shard {shard}: {ports:?}, not {expected}"
+            "shard {shard} offers {ports:?}, not the shared port {expected}"
         );
         for _ in 0..50 {
             let packet = tokio::time::timeout(LIMIT, two.packets.recv())

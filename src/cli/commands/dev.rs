@@ -21,7 +21,9 @@ pub(super) fn run(args: &ConfigArgs) -> anyhow::Result<()> {
         defaults.push(setting("rtc.udp_port", 0));
     }
     // With its own keys, the node serves other machines. The demo would give them tokens, even through a local proxy.
-    let has_own_keys = !given.keys.is_empty();
+    let has_own_keys = !given.keys.is_empty()
+        || given.key_file.is_some()
+        || given.ignored.iter().any(|one| one.path == "keys");
     if !has_own_keys {
         let ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, 0))
             .is_ok()

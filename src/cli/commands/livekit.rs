@@ -36,6 +36,8 @@ const CONFIG_VARIABLES: [&str; 5] = [
     "LIVEKIT_KEY_FILE",
     "LIVEKIT_DEVELOPMENT",
 ];
+/// The longest region name that fits into a Raft group's name.
+const REGION_NAME_MAX: usize = 57;
 /// The file that the image reads if it gets no arguments.
 const IMAGE_CONFIG: &str = "/etc/flotilla/flotilla.yaml";
 /// First words of Compose commands. `livekit-server` ignores any word that is no subcommand.
@@ -102,11 +104,13 @@ fn add_subcommand(line: &mut Vec<OsString>, has_config: bool) {
                 line.push("--disable-strict-config".into())
             }
             Some(flag) => {
+                // Only a flag for a key can be a boolean, which has no value.
+                let may_be_boolean = flag.contains(['.', '_']) || flag == "development";
                 let is_value = |next: &OsString| {
-                    !flag.contains('=')
-                        && (!has_dash(next)
-                            || flag == "config-body"
-                            || next.to_string_lossy().parse::<f64>().is_ok())
+                    let text = next.to_string_lossy();
+                    let is_flag = text.starts_with("--")
+                        || may_be_boolean && has_dash(next) && text.parse::<f64>().is_err();
+                    !flag.contains('=') && (!is_flag || flag == "config-body")
                 };
                 let value = words.next_if(is_value);
                 let is_empty = value.as_ref().map_or(
@@ -220,6 +224,27 @@ pub(super) fn ignore_unusable(config: &mut Config) {
             .ignored
             .push(Ignored::new("logging.level", &error.to_string()));
     }
+    // The name is part of the Raft group's.
+    let fit = |one: char| {
+        if one.is_ascii_alphanumeric() || "_.".contains(one) {
+            one
+        } else {
+            '-'
+        }
+    };
+    let name: String = config
+        .region
+        .chars()
+        .map(fit)
+        .take(REGION_NAME_MAX)
+        .collect();
+    if name != config.region {
+        config.ignored.push(Ignored::new(
+            "region",
+            &format!("the node uses `{name}` instead"),
+        ));
+        config.region = name;
+    }
     // The log's records and the ids of recordings have the region's name.
     if let Some(stored) =
         DataDir::stored_region(&config.data_dir).filter(|stored| *stored != config.region)
@@ -246,7 +271,7 @@ pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
 
     if bootstrap == BootstrapMode::IfNew {
         print(
-            "note: without cluster.seeds, `flotilla --config` runs a single node; `flotilla start` first needs `cluster init` or `cluster join`\n",
+            "note: without cluster.seeds, `flotilla --config` runs a single node; `flotilla start` first needs cluster.secret, and `cluster init` or `cluster join`\n",
         );
     }
     print("The configuration is valid.\n");
@@ -328,6 +353,7 @@ mod tests {
             ("x /livekit-server -config f -dev=true", "x dev --config f"),
             ("x start --dev --node-ip= --config ", "x dev"),
             ("x --dev=false --region dev stray", "x single --region dev"),
+            ("x --redis-password -a", "x single --set=redis.password=-a"),
             ("x --config f ports", "x ports --config f"),
             (
                 "x --limit.num_tracks -1",

@@ -147,7 +147,7 @@ fn report(config: &Config, recovered: &Recovered, lost: &str) {
         );
     }
     print(
-        "Start this node with `flotilla start` within ten minutes, then the others. They join as new learners.\n",
+        "Start this node as usual within ten minutes, then the others. They join as new learners.\n",
     );
 }
 

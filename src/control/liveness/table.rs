@@ -262,6 +262,12 @@ impl LivenessTable {
         self.is_idle && interval < IDLE_GRACE / 2
     }
 
+    /// Whether this node has neither participants nor another node to watch.
+    #[must_use]
+    pub fn is_idle_alone(&self) -> bool {
+        self.is_idle && self.peers.is_empty()
+    }
+
     /// Records whether the region has no participants ([`is_idle`]). Nodes of an idle region may
     /// skip pings. A stale `true` delays failure detection, but leases stay safe.
     pub const fn set_idle(&mut self, is_idle: bool) {

@@ -566,6 +566,13 @@ fn spoofed_source_address_does_not_displace_a_connected_peer() {
         world.engines[0].addresses.get(target.into()),
         Some(peer(alice))
     );
+    // The same holds for a check with the ufrag of another shard, which must not get it.
+    let check = b"\0\x01\0\x08\x21\x12\xa4\x42twelve bytes\0\x06\0\x04aB:c";
+    assert_eq!(crate::peer::ice::shard_of_check(check), Some(1));
+    let stranger = engine_address(7).into();
+    let engine = &mut world.engines[0];
+    assert!(engine.owns(now, target.into(), check) && !engine.owns(now, stranger, check));
+    assert_eq!(engine.verified_flow(now, stranger, check), None);
 }
 
 #[test]

@@ -24,6 +24,7 @@ use tokio_rustls::TlsConnector;
 use tracing::{info, warn};
 
 use super::{Bus, lock};
+use crate::run::BootstrapMode;
 use crate::tls::{Trust, client_builder};
 
 /// Timeout for connecting, and for a ping.
@@ -109,22 +110,23 @@ impl Redis {
     ///
     /// # Errors
     /// One of them cannot be used.
-    pub fn of(node: &Config) -> anyhow::Result<Option<Self>> {
+    pub fn of(node: &Config, bootstrap: BootstrapMode) -> anyhow::Result<Option<Self>> {
         let Some(BusConfig::Redis(config)) = &node.bus else {
             return Ok(None);
         };
+        // With a cluster secret but no seeds, LiveKit's command line also bootstraps each node.
+        let is_single = bootstrap == BootstrapMode::IfNew && node.seeds.is_empty();
         let host = gethostname::gethostname();
         let announcement = Announcement {
             started_at_ms: crate::clock::wall_clock_ms(),
             name: format!("{}, process {}", host.display(), std::process::id()),
-            is_single: node.is_single,
+            is_single,
         };
         Ok(Some(Self {
             config: (**config).clone(),
             tls: config.tls.as_ref().map(connector).transpose()?,
             publisher: Mutex::default(),
-            announcement: (!node.is_single || node.bootstrap_expect.is_none())
-                .then_some(announcement),
+            announcement: (!is_single || node.bootstrap_expect.is_none()).then_some(announcement),
             no_answer: Notify::new(),
         }))
     }
@@ -203,7 +205,13 @@ impl Redis {
         }
         // Channels ignore the database's number.
         let channel = format!("flotilla|servers|{}", self.config.db);
-        if let Some(own) = &self.announcement {
+        let own = || {
+            let mut own = self.announcement.clone()?;
+            // Other nodes may have joined it since.
+            own.is_single &= bus.0.remote.group.state().all_nodes().nth(1).is_none();
+            Some(own)
+        };
+        if let Some(own) = own() {
             let announce = async {
                 subscriber.subscribe(&channel).await?;
                 if own.is_single {
@@ -244,10 +252,8 @@ impl Redis {
             while let Some(message) = messages.next().await {
                 if message.get_channel_name() != channel {
                     bus.receive(message.get_channel_name(), message.get_payload_bytes());
-                } else if let Some((own, other)) = self
-                    .announcement
-                    .as_ref()
-                    .zip(Announcement::decode(message.get_payload_bytes()))
+                } else if let Some((own, other)) =
+                    own().zip(Announcement::decode(message.get_payload_bytes()))
                 {
                     match own.react(&other) {
                         Reaction::Stop => return Ok(other),

@@ -27,6 +27,10 @@ pub async fn watch(
     moves: mpsc::Sender<Vec<Rehome>>,
 ) {
     loop {
+        // A node that is alone has no successor.
+        group
+            .watch_until(|state| state.all_nodes().nth(1).is_some())
+            .await;
         tokio::time::sleep_until(next_aligned_tick(plan.period())).await;
         let state = group.state();
         let picked = plan.pick(Instant::now(), &state);

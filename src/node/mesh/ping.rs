@@ -97,6 +97,10 @@ impl SharedLiveness {
         lock(&self.table).is_steady(Instant::now(), within)
     }
 
+    pub(super) fn is_idle_alone(&self) -> bool {
+        lock(&self.table).is_idle_alone()
+    }
+
     /// Records a link heartbeat from `node`, which may have arrived over a detour.
     pub(super) fn reached(&self, node: NodeId, boot: BootId) {
         lock(&self.table).record_link_message(node, boot, None, Instant::now());

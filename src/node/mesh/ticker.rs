@@ -17,6 +17,9 @@ const INTERVAL_MIN: Duration = Duration::from_millis(25);
 /// Maximum tick interval.
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
+/// The tick interval of an idle node without peers. Its lease cannot expire.
+const INTERVAL_ALONE: Duration = Duration::from_secs(1);
+
 /// The periodic timer of one control task. It ticks faster after a missed ping response or a stall
 /// of this process.
 pub struct Ticker {
@@ -57,10 +60,20 @@ impl Ticker {
         if !self.is_steady() {
             self.run_soon();
         }
+        // A caller starts a new wait after each event, such as a new peer's first response.
+        if !self.liveness.is_idle_alone() {
+            self.due = self
+                .due
+                .min(next_aligned_tick(INTERVAL_MAX).max(self.last + INTERVAL_MAX));
+        }
         sleep_until(self.due).await;
         let planned = self.due - self.last;
         self.last = Instant::now();
-        self.due = next_aligned_tick(self.ping_interval.clamp(INTERVAL_MIN, INTERVAL_MAX));
+        self.due = next_aligned_tick(if self.liveness.is_idle_alone() {
+            INTERVAL_ALONE
+        } else {
+            self.ping_interval.clamp(INTERVAL_MIN, INTERVAL_MAX)
+        });
         planned
     }
 }

@@ -54,9 +54,14 @@ pub(super) fn leave_root(config: &Config) -> anyhow::Result<()> {
     let data = &config.data_dir;
     // A mounted folder belongs to root, and so does what `cluster init` has written. Other files are not ours to take.
     let is_new = || {
-        create_folder(data)
+        // The user must be able to enter new parents.
+        data.parent()
+            .map_or(Ok(()), fs::create_dir_all)
+            .and_then(|()| create_folder(data))
             .and_then(|()| fs::read_dir(data))
-            .is_ok_and(|mut entries| entries.next().is_none())
+            .is_ok_and(|mut entries| {
+                entries.all(|one| one.is_ok_and(|one| one.file_name() == "lost+found"))
+            })
     };
     if config.persistence != Persistence::Never
         && (DataDir::stored_node(data).is_some() || is_new())
@@ -96,6 +101,11 @@ pub(super) fn temporary_state(config: &Config) -> anyhow::Result<Option<TempDir>
         // An existing directory may have state, so the node must use it or fail.
         Persistence::IfWritable => match create_folder(&config.data_dir) {
             Ok(()) => return Ok(None),
+            Err(error)
+                if config.data_dir.is_absolute() && config.data_dir.try_exists().is_err() =>
+            {
+                return Err(error).context(format!("cannot reach {}, which may have this node's state; run as the volume's owner, usually 10001", config.data_dir.display()));
+            }
             Err(error) => warn!(
                 path = %config.data_dir.display(), %error,
                 "cannot create the data directory, so this node's state is temporary: a restart loses rooms, \

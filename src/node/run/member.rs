@@ -115,6 +115,9 @@ impl Member {
         super::recovery::confirm(config, &addresses.cluster, &mut data, &channels).await?;
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
+        if config.is_single {
+            data.set_admin_address(&addresses.admin)?;
+        }
         let discovery = Discovery::new(config, boot, group.clone());
         let routes = LateRoutes::new();
         let stop_cluster_port =

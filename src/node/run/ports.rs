@@ -58,8 +58,7 @@ fn open_media(config: &Config) -> anyhow::Result<SharedPort> {
     let further = secondary_addresses(&config.media_ips);
     let mut address = SocketAddr::new(config.media_ips[0], config.udp_port);
     let last = config.addresses.udp_range.map_or(0, |(_, last)| last);
-    // Each shard has a socket on each address.
-    raise_fd_limit();
+
     loop {
         match SharedPort::bind(address, &further, config.shards.into()) {
             // The OS also takes ports for outgoing sockets from LiveKit's usual range.

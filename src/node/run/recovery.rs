@@ -58,7 +58,7 @@ impl<'a> Offline<'a> {
         let address = offline_address(config).await?;
         let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
         data.check_region(&config.region)?;
-        let secrets = match data.local_secret(false)? {
+        let secrets = match data.local_secret(config.is_single)? {
             Some(local) if !config.has_lasting_secret => local.as_str().into(),
             _ => given?,
         };

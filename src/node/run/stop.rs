@@ -12,6 +12,7 @@ use flotilla_signal::session::RESUME_SETTLE;
 use tracing::{debug, info, warn};
 
 use super::Node;
+use crate::clock::wait_until;
 use crate::inbox::Message;
 use crate::proposal;
 use crate::proposal::new_request;
@@ -19,6 +20,8 @@ use crate::proposal::new_request;
 /// Extra time in a drain for clients to resume on other nodes. Participants that remain afterwards
 /// get new homes through Raft.
 const DRAIN_GRACE: Duration = Duration::from_secs(3);
+/// How long a client takes to come back after this node has closed its forwarded WebSocket.
+const RETURN_DELAY: Duration = Duration::from_millis(700);
 /// A stopping node forwards the packets of moved clients to their new homes for at most this long.
 const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Time without a Raft leader after which a drain is abandoned, because the other nodes are
@@ -26,6 +29,8 @@ const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a learner to take this node's vote.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the last steps wait for a quorum.
+const ELECTION_TIME: Duration = Duration::from_millis(750);
 /// Timeout for sessions to end at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -48,10 +53,19 @@ impl Node {
         }
         self.hub.broadcast(|| Message::Shutdown);
         let begun = Instant::now();
-        while self.hub.session_count() > 0 && begun.elapsed() < LEAVE_TIMEOUT {
+        // If all nodes stop together, each further wait for a commit would only delay their restart.
+        let has_quorum = || proposal::can_change(&self.group.status());
+        while self.hub.session_count() > 0
+            && begun.elapsed()
+                < if has_quorum() {
+                    LEAVE_TIMEOUT
+                } else {
+                    ELECTION_TIME
+                }
+        {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        if !self.is_lost() {
+        if !self.is_lost() && wait_until(ELECTION_TIME, has_quorum).await {
             self.wait_for_proxied_paths().await;
             self.declare_stopped().await;
         }
@@ -107,7 +121,13 @@ impl Node {
         let mut resumed = self.hub.sessions_resumed();
         // Moving participants needs a Raft leader with a quorum, so track when one was last seen.
         let mut leader_seen_at = Instant::now();
-        while !is_empty() {
+        let mut returned_at = None;
+        // The one resume of a native SDK must not reach this node while it exits.
+        let mut may_return_until = begun;
+        while !is_empty() || Instant::now() < may_return_until {
+            if self.forwarding.count() > 0 {
+                may_return_until = Instant::now() + RETURN_DELAY;
+            }
             if proposal::can_change(&self.group.status()) {
                 leader_seen_at = Instant::now();
             }
@@ -120,9 +140,14 @@ impl Node {
             // A load balancer that has not noticed the drain leads clients back here. Ask them again.
             if std::mem::replace(&mut resumed, self.hub.sessions_resumed()) != resumed {
                 timeout = timeout.max(begun.elapsed() + move_time);
+                returned_at = Some(Instant::now());
             }
+            // DNS leads forwarded clients back each time, and only a refusal makes them try the next address.
+            let only_forwards = drain::is_empty(&self.group.state(), self.id)
+                && begun.elapsed() > self.config.drain_notice
+                && returned_at.is_some_and(|at| at.elapsed() > RESUME_SETTLE - RETURN_DELAY);
             // An SDK that loses its node right after a resume rejoins, so accept no resume that late.
-            if begun.elapsed() > refuse_after {
+            if only_forwards || begun.elapsed() > refuse_after {
                 self.stop_client_ports.send_replace(());
             }
             if begun.elapsed() > timeout.min(self.config.drain_timeout) {

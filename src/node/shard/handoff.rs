@@ -180,7 +180,10 @@ impl Handoff {
                 .filter(|one| *one != self.index)
                 .map(|one| &self.shards[one])
             {
-                if queue.try_send(batch.clone()).is_err() {
+                // A flood of datagrams without an owner must leave room for those of known flows.
+                if batch.is_for_all && queue.capacity() < BATCHES_MAX / 2
+                    || queue.try_send(batch.clone()).is_err()
+                {
                     self.metrics
                         .datagrams_unread
                         .inc_by(batch.datagrams.len() as u64);

@@ -232,7 +232,9 @@ async fn turn_server_rejects_forbidden_peers_and_invalid_requests() -> Result<()
         line.bind_channel(0x4abc, testbed.media(2)).await,
         "TURN error 403",
     )?;
-    line.send(b"moves the connection to a shard").await?;
+    // A check moves the connection to the shard that its ufrag names.
+    line.send(b"\0\x01\0\x08\x21\x12\xa4\x42twelve bytes\0\x06\0\x04aB:c")
+        .await?;
     testbed
         .closes(line, &[0x40, 0, 0x20, 0], "frame_too_long")
         .await?;

@@ -117,11 +117,13 @@ async def speak(client, hertz, is_on=None, drift=0):
 
 
 @contextlib.asynccontextmanager
-async def lossy_uplink(node, loss, delays):
+async def lossy_uplink(node, loss, delays, upstream=None):
     """Yields a node's URL behind a proxy, and a list that says for each RTP packet whether it was dropped.
 
-    Not every kernel has netem. The proxy instead puts its own UDP port into the node's candidates."""
-    loop, chance, dropped, upstream = asyncio.get_running_loop(), random.Random(1), [], {}
+    Not every kernel has netem. The proxy instead puts its own UDP port into the node's candidates.
+    `upstream` gets the proxy's socket for each address of the client."""
+    loop, chance, dropped = asyncio.get_running_loop(), random.Random(1), []
+    upstream = {} if upstream is None else upstream
     port, udp_port = free_port(), free_port(socket.SOCK_DGRAM)
     sockets = contextlib.ExitStack()
 
@@ -134,7 +136,7 @@ async def lossy_uplink(node, loss, delays):
 
     def forward(packet, client):
         if client not in upstream:
-            upstream[client] = listen(0, lambda response, _: front.sendto(response, client))
+            upstream[client] = own = listen(0, lambda response, _: upstream.get(client) is own and front.sendto(response, client))
         if packet[0] >> 6 == 2 and not 200 <= packet[1] <= 207:
             dropped.append(chance.random() < loss)
             if dropped[-1]:

@@ -93,7 +93,7 @@ def test_second_single_node_on_one_redis_stops_and_a_replacement_starts(start, t
 
         # Nodes that start while Redis is down find each other when it returns.
         servers.close()
-        late = start(redis=redis).wait_for()
+        late = start(redis=redis, cluster={"secret": OWN_SECRET, "bind": f"127.0.0.1:{free_port()}"}, admin={"bind": str(free_port())}).wait_for()
         servers.servers[0].start()
         assert late.wait_for("cluster.seeds").process.wait(30) == 1
         assert replacement.accepts("devkey", "secret") and separate.accepts("devkey", "secret")
@@ -105,6 +105,8 @@ def test_development_node_serves_other_addresses_only_with_its_own_keys_and_with
     assert server.accepts("own", OWN_SECRET) and not server.accepts("devkey", "secret")
     assert [status(server.port, demo, host) for host in ("127.0.0.1", "127.0.0.2")] == [404, 404]
     assert "admin port  127.0.0.1:" in server.log.read_text()
+
+    assert start("--dev", keys={"own": None}).wait_for("no API key").process.wait(30) == 1
 
     server = start(keys=None, development=True).wait_for()
     assert server.accepts("devkey", "secret") and status(server.port, demo) == 200
@@ -125,7 +127,7 @@ def test_node_reads_a_private_key_file_and_then_leaves_root(start, tmp_path):
     keys.touch(0o600)
     keys.write_text(f"own: {OWN_SECRET}")
     # The first start leaves files that belong to root.
-    for user, region in (("0", "first"), ("10001", "second")):
+    for user, region in (("0", "US East (1)"), ("10001", "second")):
         environment = {"FLOTILLA_UID": user, "FLOTILLA_HOME": str(start.folder)}
         server = start(key_file=str(keys), region=region, environment=environment).wait_for()
         assert server.accepts("own", OWN_SECRET) and not server.accepts("devkey", "secret")

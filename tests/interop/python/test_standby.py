@@ -40,7 +40,7 @@ GAP_MS_MAX = 4000
 def running(**rtc):
     # With this ping timeout, a direct client cannot notice a frozen node during a test.
     settings = {"rtc": rtc, "signal": {"ping_timeout": 120}, "room": {"enable_remote_unmute": True}}
-    with Cluster.running(metrics=True, settings=settings) as cluster:
+    with Cluster.running(metrics=True, shards=2, settings=settings) as cluster:
         try:
             yield cluster
         finally:

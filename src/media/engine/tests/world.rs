@@ -311,7 +311,18 @@ impl World {
                 if self.dead.contains(&index) {
                     continue;
                 }
-                self.engines[index].handle_datagram(self.now, from, &mut bytes);
+                // On a shared port, an engine gets only what it owns. So it must have no use for anything else.
+                let engine = &mut self.engines[index];
+                let discards = |engine: &Engine| {
+                    engine.discards.total() + engine.router.stats(self.now).discards.total()
+                };
+                let before =
+                    (!engine.owns(self.now, from.into(), &bytes)).then(|| discards(engine));
+                engine.handle_datagram(self.now, from, &mut bytes);
+                assert!(
+                    before.is_none_or(|before| discards(engine) > before),
+                    "{bytes:x?}"
+                );
             } else if let Some(client) = self.clients.iter_mut().find(|c| c.address == to) {
                 client.handle(self.now, &bytes);
             }
