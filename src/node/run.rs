@@ -157,7 +157,7 @@ impl Node {
         {
             warn!("{weakness}");
         }
-        let redis = Redis::of(&config, bootstrap)?;
+        let redis = Redis::of(&config, bootstrap == BootstrapMode::IfNew)?;
         host::leave_root(&config)?;
         host::check_recording_directory(&config)?;
         let temporary_state = host::temporary_state(&config)?;
@@ -539,7 +539,7 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     admin::check(config.admin_bind, api::admin_access(config)?)?;
     channels(config, &Secrets::of(config)?)?;
     ports::check_distinct(config)?;
-    Redis::of(config, BootstrapMode::Never)?;
+    Redis::of(config, false)?;
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
     if public.is_empty() || config.addresses.external_ip.is_some() {

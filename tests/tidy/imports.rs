@@ -37,7 +37,7 @@ const NODE: &[&str] = &[
 ];
 
 /// The same for `src/media`.
-const MEDIA: &str = "engine forward event stats command turn bwe send relay receive peer wire quota \
+const MEDIA: &str = "engine flow forward event stats command turn bwe send relay receive peer wire quota \
     rtp codec parameters transmit outbox lossy backlog framing path index tick prefetch \
     contain id discard test_epoch";
 

@@ -24,7 +24,7 @@ use tokio_rustls::TlsConnector;
 use tracing::{info, warn};
 
 use super::{Bus, lock};
-use crate::run::BootstrapMode;
+
 use crate::tls::{Trust, client_builder};
 
 /// Timeout for connecting, and for a ping.
@@ -110,12 +110,12 @@ impl Redis {
     ///
     /// # Errors
     /// One of them cannot be used.
-    pub fn of(node: &Config, bootstrap: BootstrapMode) -> anyhow::Result<Option<Self>> {
+    pub fn of(node: &Config, may_bootstrap: bool) -> anyhow::Result<Option<Self>> {
         let Some(BusConfig::Redis(config)) = &node.bus else {
             return Ok(None);
         };
         // With a cluster secret but no seeds, LiveKit's command line also bootstraps each node.
-        let is_single = bootstrap == BootstrapMode::IfNew && node.seeds.is_empty();
+        let is_single = may_bootstrap && node.seeds.is_empty();
         let host = gethostname::gethostname();
         let announcement = Announcement {
             started_at_ms: crate::clock::wall_clock_ms(),
