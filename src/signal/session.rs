@@ -423,7 +423,7 @@ impl Session {
             Input::SignalClosed => self.handle_signal_closed(now),
             Input::ForwarderLost => match &mut self.phase {
                 Phase::Live(live) => {
-                    live.run_socketless(&mut self.core);
+                    live.handle_forwarder_lost(&mut self.core);
                     Flow::Stay
                 }
                 _ => self.handle_signal_closed(now),

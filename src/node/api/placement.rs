@@ -122,7 +122,7 @@ impl Shared {
         body: Bytes,
     ) -> Option<Response> {
         self.confirm_room(connect).await;
-        let required_home = self.sessions.await_standby(connect).await;
+        let mut required_home = self.sessions.await_standby(connect).await;
         let fullness = self.fullness(connect);
         // Only the node with the session can take a reattached socket.
         let is_last_hop = |forwarded: &Forwarded| {
@@ -141,6 +141,8 @@ impl Shared {
         }
         if connect.parameters.reconnect.is_some() {
             self.await_return().await;
+            // A node that has just returned may have learnt of a takeover meanwhile.
+            required_home = required_home.and_then(|_| self.sessions.serving_home(connect));
         }
         let room = rtc::room_of(connect);
         let identity = Identity::from(connect.claims.identity());

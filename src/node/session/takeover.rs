@@ -92,6 +92,11 @@ impl Sessions {
                     .is_none_or(|current| current.epoch != me.epoch)
         })
         .await;
+        self.serving_home(connect)
+    }
+
+    /// Returns the home of a resuming client, if that node serves and responds.
+    pub fn serving_home(&self, connect: &Connect) -> Option<NodeId> {
         let home = self.find_here(connect)?.home;
         let is_serving = self.group.state().nodes.get(&home)?.state == NodeState::Serving;
         (is_serving && !self.hub.mesh().is_unreachable(home)).then_some(home)

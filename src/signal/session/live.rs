@@ -75,6 +75,8 @@ pub(super) struct Live {
     pub(super) is_media_connected: bool,
     pub(super) is_publisher_connected: bool,
     pub(super) socketless: Option<Socketless>,
+    /// Time of the last change that needs signalling. A later request shows that the signal connection still worked.
+    pub(super) unconfirmed_change_at: Option<Instant>,
     pub(super) exchanges: Exchanges,
     /// Deadline for a reattached client to reach this node.
     pub(super) path_by: Option<Instant>,
@@ -128,6 +130,7 @@ impl Live {
             media_closed: false,
             is_media_connected: false,
             socketless: None,
+            unconfirmed_change_at: None,
             is_publisher_connected: false,
             exchanges: Exchanges::default(),
             path_by: None,
@@ -428,7 +431,7 @@ impl Live {
     }
 
     fn handle_change(&mut self, core: &mut Core, now: Instant, change: &RoomEvent) -> Flow {
-        if self.socketless.is_some() && self.needs_signalling(core, change) {
+        if self.needs_signalling(core, change) {
             self.prompt_resume_soon(core);
         }
         match change {

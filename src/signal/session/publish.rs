@@ -203,7 +203,9 @@ impl Published {
     pub(super) fn resend_changes(&self, core: &mut Core) {
         for own in self.tracks.values() {
             let muted = own.track.muted;
-            if muted != own.is_muted_by_client && (muted || own.is_mute_logged) {
+            // A snapshot can be newer than the log, which then looks like an unmute by the API.
+            let may_unmute = own.is_mute_logged && core.config.remote_unmute;
+            if muted != own.is_muted_by_client && (muted || may_unmute) {
                 let sid = own.track.sid.to_string();
                 core.reply(Message::Mute(proto::MuteTrackRequest { sid, muted }));
             }

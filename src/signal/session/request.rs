@@ -28,6 +28,7 @@ impl Live {
         now: Instant,
         request: proto::SignalRequest,
     ) -> Flow {
+        self.unconfirmed_change_at = None;
         match request.message {
             Some(ClientMessage::Offer(offer)) => self.handle_offer(core, offer),
             Some(ClientMessage::Answer(answer)) => self.handle_answer(core, answer),

@@ -15,6 +15,7 @@ import pytest
 from cluster import ROOT, Cluster, free_port
 from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
 from media import token, until
+from test_acknowledged_data import dropping
 from test_agents import BareWorker
 
 BUS = "127.0.0.1:6380"
@@ -196,6 +197,11 @@ def test_haproxy_resets_only_the_clients_and_workers_of_a_frozen_node(room, tmp_
                 with node.frozen():
                     await asyncio.sleep(0.3)
                 assert await count_resets() == 0, "after a stall"
+                # The kernel of a stalled process still accepts connections. Here only the checks open any.
+                with dropping(f"tcp dport {node.port} tcp flags syn"):
+                    await asyncio.sleep(0.3)
+                await asyncio.sleep(0.3)
+                assert await count_resets() == 0, "after a stall of the network"
             hogs = [await asyncio.create_subprocess_exec("timeout", "10", "sha1sum", "/dev/zero") for _ in range(4 * os.cpu_count())]
             await asyncio.gather(*(join_repeatedly(http, cluster, number, time.monotonic() + 10) for number in range(40)))
             await asyncio.gather(*(hog.wait() for hog in hogs))

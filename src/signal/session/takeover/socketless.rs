@@ -21,6 +21,9 @@ const PROMPT_DELAY_MAX: Duration = Duration::from_secs(150);
 /// Longest time that a client's ICE agent needs to report a failure.
 const ICE_FAILURE_DELAY: Duration = Duration::from_secs(20);
 
+/// A signal message of this age may have stopped in a frozen forwarder. A home notices that after about 3 s.
+const FORWARDER_LOSS_DELAY: Duration = Duration::from_secs(5);
+
 /// The state of a session whose client may not know that its signal connection is gone.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::session) struct Socketless {
@@ -49,6 +52,15 @@ impl Live {
         }
     }
 
+    /// As [`Self::run_socketless`], but the failed node may have the last messages to the client.
+    pub(in crate::session) fn handle_forwarder_lost(&mut self, core: &mut Core) {
+        self.run_socketless(core);
+        let is_recent = |at| core.now < at + FORWARDER_LOSS_DELAY;
+        if self.unconfirmed_change_at.is_some_and(is_recent) {
+            self.prompt_resume_soon(core);
+        }
+    }
+
     /// Returns whether `change` is important enough to interrupt the client for a resume.
     pub(in crate::session) fn needs_signalling(&self, core: &Core, change: &RoomEvent) -> bool {
         let can_subscribe = self.me.permission.can_subscribe;
@@ -73,9 +85,10 @@ impl Live {
         }
     }
 
-    /// Brings the prompt forward, because the client is missing something that needs signalling.
+    /// Brings the prompt forward, because something needs signalling. With a signal connection, it only notes the time.
     pub(in crate::session) fn prompt_resume_soon(&mut self, core: &Core) {
         let Some(socketless) = &mut self.socketless else {
+            self.unconfirmed_change_at = Some(core.now);
             return;
         };
         let delay = match Sdk::try_from(core.sdk) {

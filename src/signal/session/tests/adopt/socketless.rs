@@ -13,7 +13,10 @@ const CONNECTED: media::Event = media::Event::Connected {
 
 /// Returns a room in which alice publishes a microphone, her session's index and that track.
 fn call(sdk: Sdk) -> (World, usize, TrackSid) {
-    let mut world = World::new();
+    call_in(World::new(), sdk)
+}
+
+fn call_in(mut world: World, sdk: Sdk) -> (World, usize, TrackSid) {
     let alice = world.join(claims("alice"), client_of(sdk, ""));
     world.media(alice, CONNECTED);
     let track = world.publish(alice, microphone());
@@ -107,12 +110,30 @@ fn prompt_that_can_pause_a_connection_waits_for_a_new_track() {
     ] {
         let (mut world, alice, _) = call(sdk);
         let bob = world.join_default("bob");
+        world.advance(Duration::from_secs(5));
         world.input(alice, Input::ForwarderLost);
         world.advance(Duration::from_secs(30));
         assert_eq!(withheld(&mut world, alice), at_once);
         world.publish(bob, microphone());
         world.advance(Duration::from_secs(1));
         assert_eq!(withheld(&mut world, alice), for_track);
+    }
+}
+
+#[test]
+fn track_from_just_before_the_loss_of_a_forwarder_prompts_unless_the_client_has_sent_a_request() {
+    for has_request in [false, true] {
+        let (mut world, alice, _) = call(Sdk::Go);
+        let bob = world.join_default("bob");
+        world.advance(Duration::from_secs(5));
+        world.publish(bob, microphone());
+        if has_request {
+            world.send_request(alice, ClientMessage::Ping(1));
+        }
+        world.advance(Duration::from_secs(3));
+        world.input(alice, Input::ForwarderLost);
+        world.advance(Duration::from_secs(3));
+        assert_eq!(withheld(&mut world, alice).is_none(), has_request);
     }
 }
 
@@ -161,8 +182,12 @@ fn session_obeys_the_room_and_reports_an_unpublished_track_at_the_resume() {
 
 #[test]
 fn resume_repeats_an_unmute_by_the_api_but_never_reverts_an_uncommitted_mute() {
-    for is_committed in [true, false] {
-        let (mut world, alice, track) = call(Sdk::Android);
+    for (is_committed, remote_unmute) in [(true, true), (false, true), (true, false)] {
+        let settings = crate::config::SessionConfig {
+            remote_unmute,
+            ..config()
+        };
+        let (mut world, alice, track) = call_in(World::with(settings), Sdk::Android);
         world.no_quorum = !is_committed;
         world.send_request(
             alice,
@@ -179,7 +204,7 @@ fn resume_repeats_an_unmute_by_the_api_but_never_reverts_an_uncommitted_mute() {
         world.resume(next, client_of(Sdk::Android, ""));
         let is_unmuted =
             matches!(&world.clients[next].replies[1], Message::Mute(mute) if !mute.muted);
-        assert_eq!(is_unmuted, is_committed);
+        assert_eq!(is_unmuted, is_committed && remote_unmute);
     }
 }
 
