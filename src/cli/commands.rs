@@ -265,7 +265,11 @@ pub(crate) fn run() -> anyhow::Result<()> {
         Command::Start(args) => start(args.load(&[])?, BootstrapMode::Never, &args),
         Command::Single(args) => livekit::single(&args),
         Command::Config(ConfigCommand::Check { file, mut config }) => {
-            config.config = file.or(config.config);
+            // `LIVEKIT_CONFIG` would take precedence over the file.
+            if file.is_some() {
+                config.config = file;
+                config.config_body = None;
+            }
             livekit::check(&config)
         }
         Command::ListNodes(args) => cluster::administer(&args.load(&[])?, &["nodes"]),

@@ -49,7 +49,8 @@ use flotilla_net::interfaces::wildcard;
 /// Default of `rtc.tcp_port`, as in LiveKit.
 pub const ICE_TCP_PORT: u16 = 7881;
 
-/// The environment variable with the folder in which a relative `cluster.data_dir` starts. The image sets it to its volume.
+/// The environment variable with the folder in which a relative `cluster.data_dir` or `recording.directory` starts.
+/// The image sets it to its volume.
 pub const HOME_VARIABLE: &str = "FLOTILLA_HOME";
 
 /// Whether a node's state outlasts its process.
@@ -317,14 +318,18 @@ impl Config {
         if let Some(Value::String(path)) = root.get_mut("key_file") {
             *path = value::expand_path(path, &environment);
         }
+        // The image of version 0.1.0 had its volume as the working directory.
+        let home = PathBuf::from(environment(HOME_VARIABLE).unwrap_or_default());
+        if let Some(Value::String(path)) = strict::get(&root, "recording.directory") {
+            let path = home.join(path).to_string_lossy().into_owned();
+            strict::set(&mut root, "recording.directory", path.into());
+        }
         let mut config = if single::is_single(&root) {
             single::load(root, ignored)?
         } else {
             Self::from_tree(&root, ignored, false)?
         };
-        if let Some(home) = environment(HOME_VARIABLE) {
-            config.data_dir = Path::new(&home).join(config.data_dir);
-        }
+        config.data_dir = home.join(config.data_dir);
         Ok(config)
     }
 

@@ -6,7 +6,7 @@
 use flotilla_net::interfaces::wildcard;
 use serde_norway::Value;
 
-use crate::strict::{Ignored, get, set, set_default};
+use crate::strict::{Ignored, get, set};
 use crate::{Config, ConfigError, yaml};
 
 /// Keys whose values LiveKit does not check at its start. None of them restricts access.
@@ -40,8 +40,6 @@ pub(crate) fn load(mut root: Value, mut ignored: Vec<Ignored>) -> Result<Config,
     if get(&root, "turn.enabled").is_none_or(|value| yaml::boolean(value) == Some(false)) {
         set(&mut root, "turn", Value::Null);
     }
-    // LiveKit's `bind_addresses` are for HTTP alone, so a proxy on loopback does not hide the media.
-    set_default(&mut root, "rtc.bind_address", wildcard().to_string().into());
     loop {
         select_udp_ports(&mut root);
         match Config::from_tree(&root, ignored.clone(), true) {
@@ -50,11 +48,26 @@ pub(crate) fn load(mut root: Value, mut ignored: Vec<Ignored>) -> Result<Config,
                 if config.bind_addresses.iter().any(|ip| ip.is_unspecified()) {
                     config.bind_addresses.clear();
                 }
+                // LiveKit's `bind_addresses` are for HTTP alone, so a proxy on loopback does not hide the media.
+                if get(&root, "rtc.bind_address").is_none()
+                    && (config.bind_addresses.is_empty() || !has_media_on_an_http_port(&config))
+                {
+                    config.media_ips = vec![wildcard()];
+                }
                 return Ok(config);
             }
             Err(error) => ignored.push(remove_unusable(&mut root, &error).ok_or(error)?),
         }
     }
+}
+
+/// Services that share a port must bind the same addresses. LiveKit cannot share one.
+fn has_media_on_an_http_port(config: &Config) -> bool {
+    let settings = &config.connectivity;
+    let turn = settings.turn.iter();
+    turn.flat_map(|turn| [turn.tcp_port, turn.tls_port])
+        .chain(settings.tcp_port)
+        .any(|port| port != 0 && [config.port, settings.tls_port].contains(&port))
 }
 
 /// LiveKit's limits and lifetimes are signed, and a negative one means the same as 0.
@@ -209,6 +222,25 @@ mod tests {
         }
         let config = load("bind_addresses: [localhost]").expect("is valid");
         assert!(config.bind_addresses[0].is_loopback() && config.media_ips[0].is_unspecified());
+    }
+
+    #[test]
+    fn media_on_the_http_port_binds_the_addresses_of_http() {
+        let text = "{port: 443, bind_addresses: [192.0.2.1], rtc: {tcp_port: 443}}";
+        let config = load(text).expect("is valid");
+        assert_eq!(config.media_ips, config.bind_addresses);
+    }
+
+    #[test]
+    fn relative_folders_are_in_the_volume_of_the_image() {
+        let text = Some("recording: {directory: calls}");
+        let home = |name: &str| (name == crate::HOME_VARIABLE).then(|| "/volume".to_owned());
+        let config = Config::load_with_defaults(&[], None, text, &[], home).expect("is valid");
+        assert!(config.data_dir.starts_with("/volume"));
+        assert_eq!(
+            config.services.recording.directory,
+            Some("/volume/calls".into())
+        );
     }
 
     #[test]

@@ -174,18 +174,25 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .merge(rtc::routes().route_layer(from_fn_with_state(shared.clone(), placement::place)))
         .merge(regions::routes())
         .merge(twirp::routes())
-// HAProxy's and Apache's checks can be `OPTIONS *`, which the CORS layer answers.
-.fallback(async |uri: http::Uri, headers: HeaderMap| {
- if headers.contains_key(header::UPGRADE) {
-   tracing::info!(path = uri.path(), "upgrade refused: the path is not /rtc, /rtc/v1 or /agent; a proxy must remove its prefix");
- }
- StatusCode::NOT_FOUND
-})
+        // HAProxy's and Apache's checks can be `OPTIONS *`, which the CORS layer answers.
+        .fallback(not_found)
         .layer(cors.clone())
         .merge(whip::routes(cors))
         // The demo API needs no token, so it stays outside the permissive CORS layer.
         .merge(demo::routes(&shared))
         .with_state(shared)
+}
+
+async fn not_found(uri: http::Uri, headers: HeaderMap) -> StatusCode {
+    if headers.contains_key(header::UPGRADE) {
+        // The sender needs no token, so it must not choose the length of a log line.
+        let path: String = uri.path().chars().take(256).collect();
+        tracing::info!(
+            path,
+            "upgrade refused: the path is not /rtc, /rtc/v1 or /agent; a proxy must remove its prefix"
+        );
+    }
+    StatusCode::NOT_FOUND
 }
 
 /// Opens a TCP listener. `shared` sets `SO_REUSEPORT`, so that several processes can share the

@@ -317,6 +317,14 @@ impl Node {
     fn reload(&self, config: &Config) -> anyhow::Result<()> {
         ensure!(!config.keys.is_empty(), "it has no API key");
         config.check_public(&self.candidates)?;
+        // A single node starts with an unusable level. A new one is a mistake in the edit.
+        if let Some(level) = config
+            .ignored
+            .iter()
+            .find(|one| one.path == "logging.level" && !self.config.ignored.contains(one))
+        {
+            bail!("{}", level.because);
+        }
         telemetry::set_log_level(&config.log_level)?;
         self.keys.replace(config.key_pairs());
         info!(keys = ?self.keys, level = config.log_level, "reloaded the API keys and the log level; other settings need a restart");

@@ -11,10 +11,7 @@ use flotilla_node::run::BootstrapMode;
 use flotilla_node::telemetry;
 
 pub(super) fn run(args: &ConfigArgs) -> anyhow::Result<()> {
-    let mut defaults = vec![
-        setting("development", true),
-        setting("rtc.bind_address", "0.0.0.0"),
-    ];
+    let mut defaults = vec![setting("development", true)];
     let given = args.load(&defaults)?;
     defaults.extend(super::livekit::private_ports(&given)?);
     if !is_udp_free(7882) {
@@ -32,6 +29,7 @@ pub(super) fn run(args: &ConfigArgs) -> anyhow::Result<()> {
             "bind_addresses",
             ["127.0.0.1"].into_iter().chain(ipv6).collect(),
         ));
+        defaults.push(setting("rtc.bind_address", "0.0.0.0"));
         defaults.push(setting("demo.enabled", true));
     }
     // LiveKit keeps trunks and ingresses in Redis, even in development mode.

@@ -101,10 +101,11 @@ pub(super) fn temporary_state(config: &Config) -> anyhow::Result<Option<TempDir>
         // An existing directory may have state, so the node must use it or fail.
         Persistence::IfWritable => match create_folder(&config.data_dir) {
             Ok(()) => return Ok(None),
-            Err(error)
-                if config.data_dir.is_absolute() && config.data_dir.try_exists().is_err() =>
-            {
-                return Err(error).context(format!("cannot reach {}, which may have this node's state; run as the volume's owner, usually 10001", config.data_dir.display()));
+            Err(error) if may_have_state(&config.data_dir) => {
+                return Err(error).context(format!(
+                    "cannot reach {}, which may have this node's state; mount its disk, or run as its owner (10001 in the image)",
+                    config.data_dir.display()
+                ));
             }
             Err(error) => warn!(
                 path = %config.data_dir.display(), %error,
@@ -127,6 +128,12 @@ pub(super) fn temporary_state(config: &Config) -> anyhow::Result<Option<TempDir>
     folder
         .map(Some)
         .context("no folder is writable, not even a temporary one: set cluster.data_dir or TMPDIR")
+}
+
+/// Whether a folder that cannot be created is in a private volume, or behind a link to a missing disk.
+fn may_have_state(folder: &Path) -> bool {
+    let is_broken_link = |one: &Path| one.is_symlink() && !one.exists();
+    folder.is_absolute() && folder.try_exists().is_err() || folder.ancestors().any(is_broken_link)
 }
 
 /// Checks that the node can write to `recording.directory`, or create it.

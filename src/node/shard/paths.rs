@@ -125,6 +125,12 @@ impl PathService {
                 ticker.tick().await;
             }
             for (node, reply) in replies.answered {
+                if reply.ports.len() > own.ports.len() {
+                    tracing::warn!(
+                        %node,
+                        "this node's TURN server cannot reach all rooms of a node with more shards; set rtc.shards, or give each node its own turn.domain"
+                    );
+                }
                 known.insert(node, (unknown[&node], reply));
             }
         }

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import signal
 import socket
 import subprocess
 import tempfile
@@ -120,6 +121,19 @@ def test_node_without_a_writable_folder_warns_and_removes_its_temporary_state(st
     server.process.terminate()
     assert server.process.wait(30) == 0 and not list(start.folder.glob("flotilla-*"))
     assert start(cluster={"data_dir": "/proc/data"}).wait_for("cluster.data_dir").process.wait(30) == 1
+    (start.folder / "flotilla-data").symlink_to("unmounted/data")
+    assert start(cwd=start.folder).wait_for("may have this node's state").process.wait(30) == 1
+
+
+def test_check_reads_its_file_even_if_a_variable_has_the_configuration(start):
+    (start.folder / "edited.yaml").write_text("prot: 7880")
+    assert start("config", "check", start.folder / "edited.yaml").wait_for("`prot`").process.wait(30) == 1
+
+
+def test_node_that_has_started_with_an_unusable_log_level_reloads_its_keys(start):
+    server = start(logging={"level": "loud"}).wait_for()
+    server.process.send_signal(signal.SIGHUP)
+    server.wait_for("reloaded the API keys")
 
 
 def test_node_reads_a_private_key_file_and_then_leaves_root(start, tmp_path):
@@ -164,8 +178,9 @@ def test_requests_that_livekit_accepts_are_accepted_and_a_refused_upgrade_is_log
         ):
             assert status(server.port, upgrade(path, **change)) == 101, (path, change)
         assert status(server.port, upgrade(path, headers="")) == 404
-    assert status(server.port, upgrade("/prefix/rtc")) == 404
+    assert status(server.port, upgrade("/prefix/rtc" + "/a" * 5000)) == 404
     server.wait_for("a proxy must remove its prefix")
+    assert "/a" * 200 not in server.log.read_text()
     assert server.log.read_text().count("a proxy must pass the headers") == 2
 
 
