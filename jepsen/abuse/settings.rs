@@ -68,7 +68,7 @@ pub(super) fn check(testbed: &mut Testbed) -> Result<Vec<String>> {
     ])
 }
 
-/// Starts a node with additional settings and returns its stderr. Kills the node if it keeps
+/// Starts a node with additional settings and returns its error. Kills the node if it keeps
 /// running.
 fn start_with(testbed: &Testbed, more: &Value) -> Result<String> {
     let known = testbed.cluster.nodes.first().context("a node")?;
@@ -111,12 +111,11 @@ fn start_with(testbed: &Testbed, more: &Value) -> Result<String> {
     if let Some(mut output) = node.stderr.take() {
         output.read_to_string(&mut error_output)?;
     }
-    // A node that kept running accepted the configuration. Ignore its stderr, where a warning could
-    // look like a configuration error.
-    Ok(if runs {
-        "it starts".to_owned()
-    } else {
-        error_output
+    // Only the final error counts, because a warning in the log can name a key too.
+    Ok(match error_output.rsplit_once("flotilla: ") {
+        _ if runs => "it starts".to_owned(),
+        Some((_, error)) => error.to_owned(),
+        None => "it exits without an error".to_owned(),
     })
 }
 
