@@ -27,11 +27,14 @@ def cluster(colocate):
 
 
 @contextlib.contextmanager
-def dropping(*matches):
-    """Drops the packets on loopback that any of these nft expressions matches."""
+def dropping(*matches, limit="1h"):
+    """Drops the packets on loopback that any of these nft expressions matches.
+
+    The kernel ends that after `limit`, which is more exact than a second run of nft."""
     table = f"table inet flotilla_test_{os.getpid()}"
-    rules = "".join(f"iif lo {match} drop; " for match in matches)
-    subprocess.run(["nft", f"{table} {{ chain entering {{ type filter hook input priority 0; {rules}}}; }}"], check=True)
+    links = f"set links {{ type iface_index; flags timeout; elements = {{ lo timeout {limit} }}; }}"
+    rules = "".join(f"iif @links {match} drop; " for match in matches)
+    subprocess.run(["nft", f"{table} {{ {links}; chain entering {{ type filter hook input priority 0; {rules}}}; }}"], check=True)
     try:
         yield
     finally:

@@ -198,9 +198,8 @@ def test_haproxy_resets_only_the_clients_and_workers_of_a_frozen_node(room, tmp_
                     await asyncio.sleep(0.3)
                 assert await count_resets() == 0, "after a stall"
                 # The kernel of a stalled process still accepts connections. Here only the checks open any.
-                with dropping(f"tcp dport {node.port} tcp flags syn"):
-                    await asyncio.sleep(0.3)
-                await asyncio.sleep(0.3)
+                with dropping(f"tcp dport {node.port} tcp flags syn", limit="300ms"):
+                    await asyncio.sleep(0.6)
                 assert await count_resets() == 0, "after a stall of the network"
             hogs = [await asyncio.create_subprocess_exec("timeout", "10", "sha1sum", "/dev/zero") for _ in range(4 * os.cpu_count())]
             await asyncio.gather(*(join_repeatedly(http, cluster, number, time.monotonic() + 10) for number in range(40)))
