@@ -22,8 +22,9 @@ use flotilla_control::stats::Subject;
 use flotilla_media::command::{Channel, Command};
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats, Output};
 use flotilla_media::event::Event;
+use flotilla_media::id::PeerId;
 use flotilla_media::path::{ConnectionId, Path};
-
+use flotilla_media::peer::sctp::LogUpdate;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
@@ -36,6 +37,7 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
 use crate::inbox::{Inbox, Message};
+use crate::mesh::before_next_batch;
 use crate::peers::{self, SessionKey};
 use crate::telemetry::Metrics;
 use crate::telemetry::hops::ForwardLatency;
@@ -299,6 +301,8 @@ impl Shards {
                 sampled_at: UnixMillis(crate::clock::wall_clock_ms()),
                 latency: metrics.hops.forward_latency(),
                 poll_at: None,
+                logs: Vec::new(),
+                logs_at: None,
                 lease: lease.clone(),
                 fenced: None,
                 iteration_start: Instant::now(),
@@ -396,7 +400,7 @@ struct Shard {
     commands: mpsc::Receiver<ShardCommand>,
     events: mpsc::Sender<ShardEvent>,
     sessions: HashMap<SessionKey, (ParticipantSid, Inbox)>,
-    recorders: HashMap<flotilla_media::id::PeerId, recorders::PacketQueue>,
+    recorders: HashMap<PeerId, recorders::PacketQueue>,
     config: EngineConfig,
     metrics: Arc<Metrics>,
     exported: Exported,
@@ -406,6 +410,9 @@ struct Shard {
     latency: ForwardLatency,
     /// When the engine must be polled again.
     poll_at: Option<Instant>,
+    /// Updates of receive logs. They reach their sessions together at `logs_at`, which costs one wakeup.
+    logs: Vec<(PeerId, Box<LogUpdate>)>,
+    logs_at: Option<Instant>,
     lease: Lease,
     fenced: Option<Fenced>,
     /// Start of the current event loop iteration.
@@ -429,6 +436,7 @@ impl Shard {
             self.config.counters_from = first_counter.saturating_add(age);
             let mut engine = Engine::new(Instant::now(), self.config.clone());
             self.poll_at = None;
+            self.logs.clear();
             let result =
                 std::panic::catch_unwind(AssertUnwindSafe(|| self.event_loop(&mut engine)));
             match result {
@@ -514,6 +522,7 @@ impl Shard {
     fn wait_time(&self) -> Option<Duration> {
         let wake = [
             self.poll_at,
+            self.logs_at,
             self.reports
                 .as_ref()
                 .and_then(|reports| reports.schedule.deadline()),
@@ -677,9 +686,11 @@ impl Shard {
                     }
                 }
                 Event::Log { peer, update } => {
-                    if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
-                        inbox.deliver(Message::Log(peers::target(peer), update));
+                    if update.is_urgent {
+                        self.logs_at = Some(self.iteration_start);
                     }
+                    self.logs_at.get_or_insert_with(before_next_batch);
+                    self.logs.push((peer, update));
                 }
                 Event::Connected { peer } => {
                     self.report(Change::Paths(Vec::from_iter(
@@ -688,6 +699,13 @@ impl Shard {
                     self.dispatch_to_session(event);
                 }
                 event => self.dispatch_to_session(event),
+            }
+        }
+        if self.logs_at.take_if(|at| *at <= Instant::now()).is_some() {
+            for (peer, update) in self.logs.drain(..) {
+                if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
+                    inbox.deliver(Message::Log(peers::target(peer), update));
+                }
             }
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use flotilla_raft::PeerChannel;
 use tokio::sync::oneshot;
+use tonic::Response;
 
 use super::lock;
 use super::proto::mesh_client::MeshClient;
@@ -63,15 +64,29 @@ impl ClaimQueue {
 }
 
 async fn call(channel: PeerChannel, batch: Waiting) {
-    let (mut requests, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-    let mut first = requests.remove(0);
-    first.batch = requests;
+    let mut requests = batch.iter().map(|(request, _)| request.clone());
+    let Some(mut first) = requests.next() else {
+        return;
+    };
+    first.batch = requests.collect();
     let mut client = MeshClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
-    if let Ok(reply) = client.claim(first).await {
-        let mut first = reply.into_inner();
-        let others = std::mem::take(&mut first.batch);
-        for (sender, reply) in senders.into_iter().zip([first].into_iter().chain(others)) {
+    let Ok(mut first) = client.claim(first).await.map(Response::into_inner) else {
+        return;
+    };
+    let others = std::mem::take(&mut first.batch);
+    let mut incomplete = Vec::new();
+    for ((request, sender), reply) in batch.into_iter().zip([first].into_iter().chain(others)) {
+        if reply.omits_logs {
+            incomplete.push((request, sender, reply));
+        } else {
             let _ = sender.send(reply);
+        }
+    }
+    // One at a time, so that later claims share the connection with only one large reply.
+    for (request, sender, reply) in incomplete {
+        if let Ok(alone) = client.claim(request).await {
+            let logs = alone.into_inner().logs;
+            let _ = sender.send(ClaimReply { logs, ..reply });
         }
     }
 }

@@ -29,6 +29,11 @@ use crate::telemetry::Metrics;
 const UNACKED_MAX: usize = 8192;
 /// Maximum bytes of unacknowledged frames.
 const UNACKED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Lower limit of the window: the unacknowledged bytes at which only overtaking messages leave the queue.
+/// Nothing can overtake those bytes. They take 20 ms at 100 Mbit/s.
+pub(super) const WINDOW_MIN: usize = 256 * 1024;
+/// The window grows with the lowest RTT, so that it allows 1 Gbit/s.
+const WINDOW_BYTES_PER_MICROSECOND: usize = 125;
 /// Capacity of the channel that feeds the gRPC stream.
 const STREAM_QUEUE: usize = 256;
 /// Heartbeat interval. Smaller values detect failed nodes sooner.
@@ -92,11 +97,18 @@ struct SendBuffer {
     /// Number of buffered frames already sent on the current stream.
     sent: usize,
     last_sequence: u64,
+    /// The lowest RTT of a heartbeat on the current stream.
+    round_trip_min: Option<Duration>,
 }
 
 impl SendBuffer {
     fn has_capacity(&self) -> bool {
         self.frames.len() < UNACKED_MAX && self.bytes < UNACKED_BYTES_MAX
+    }
+
+    fn is_window_open(&self) -> bool {
+        let round_trip = self.round_trip_min.unwrap_or_default().as_micros() as usize;
+        self.bytes < WINDOW_MIN.max(round_trip * WINDOW_BYTES_PER_MICROSECOND)
     }
 
     fn push(&mut self, boot: Option<BootId>, delivery: Option<Delivery>, body: Body) {
@@ -298,6 +310,7 @@ impl LinkTask {
         }
         self.buffer.acknowledge(sequence);
         self.buffer.sent = 0;
+        self.buffer.round_trip_min = None;
         self.update_health(|health| {
             health.connected = true;
             health.last_response = Some(Instant::now());
@@ -343,7 +356,7 @@ impl LinkTask {
                     }
                     Err(_) => return "stream ended",
                 },
-                next = self.queue.next(), if self.buffer.has_capacity() => match next {
+                next = self.queue.next(self.buffer.is_window_open()), if self.buffer.has_capacity() => match next {
                     Some(Queued { body, boot, delivery, reliable: true, .. }) => self.buffer.push(boot, delivery, body),
                     Some(Queued { at, body: Body::Data(data), .. }) => lossy.push(at, data),
                     Some(Queued { body, reliable: false, .. }) => {
@@ -385,6 +398,8 @@ impl LinkTask {
                 lossy.handle_echo(Instant::now(), beat.token);
                 let sent = started + Duration::from_micros(beat.token);
                 let took = sent.elapsed();
+                let lowest = self.buffer.round_trip_min.get_or_insert(took);
+                *lowest = took.min(*lowest);
                 if let Some(boot) = self.boot {
                     self.context.liveness.echoed(self.node, boot, sent);
                 }

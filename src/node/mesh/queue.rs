@@ -2,8 +2,9 @@
 //!
 //! Lossy and replayed messages have lower limits, so they cannot crowd out new reliable messages.
 //! Copies for a standby wait for the next batch, because a wakeup of both nodes costs more than many copies.
+//! Lossy messages and small receive logs overtake the rest, so that one client's bulk data delays no other client's SACKs.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -22,14 +23,18 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Queued bytes above which replayed messages are dropped. This leaves space for new messages when
 /// many participants move at once.
 const BYTES_REPLAY_MAX: usize = BYTES_MAX / 2;
-/// Queued bytes above which lossy messages are dropped.
+/// Queued bytes of overtaking messages above which lossy messages are dropped.
 const BYTES_LOSSY_MAX: usize = 1024 * 1024;
 /// Queued bytes above which the link is congested and applies backpressure to senders.
 const BYTES_CONGESTED: usize = 1024 * 1024;
 /// Interval of the batches. All links share its phase.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Time for a copy to get from a shard to the queue. It includes the shard's pause between two reads.
+const BATCH_LEAD: Duration = Duration::from_millis(3);
 /// Queued bytes at which a batch is full.
 const BATCH_BYTES: usize = 64 * 1024;
+/// Size in bytes up to which a receive log overtakes.
+const SMALL_BYTES: usize = 4 * 1024;
 /// Memory overhead per message in bytes.
 const BYTES_OVERHEAD: usize = 256;
 
@@ -45,13 +50,12 @@ pub(super) struct Queued {
 }
 
 impl Queued {
-    /// Returns the queue size in bytes above which this message is dropped.
-    fn limit(&self) -> usize {
+    fn fits(&self, state: &State) -> bool {
         match &self.body {
-            _ if !self.reliable => BYTES_LOSSY_MAX,
-            Body::Data(data) if !data.only.is_empty() => BYTES_REPLAY_MAX,
-            Body::Publication(_) => BYTES_REPLAY_MAX,
-            _ => BYTES_MAX,
+            _ if !self.reliable => state.priority_bytes <= BYTES_LOSSY_MAX,
+            Body::Data(data) if !data.only.is_empty() => state.bytes <= BYTES_REPLAY_MAX,
+            Body::Publication(_) => state.bytes <= BYTES_REPLAY_MAX,
+            _ => state.bytes <= BYTES_MAX,
         }
     }
 
@@ -96,13 +100,18 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// The messages with their sizes.
-    messages: VecDeque<(usize, Queued)>,
-    bytes: usize,
-    /// Number of messages that the link may take now.
-    ready: usize,
-    /// When the others become ready.
+    /// The messages that wait for `batch_at`. Each list has the messages with their sizes.
+    batch: Vec<(usize, Queued)>,
     batch_at: Option<Instant>,
+    /// The messages that the link takes first, even if its window is full.
+    priority: VecDeque<(usize, Queued)>,
+    ordinary: VecDeque<(usize, Queued)>,
+    /// The number of each participant's receive logs in `ordinary`. A confirmation also covers
+    /// the earlier updates, so no update may overtake them.
+    ordinary_logs: HashMap<String, usize>,
+    bytes: usize,
+    batch_bytes: usize,
+    priority_bytes: usize,
     /// One guard per message that was queued during congestion. Each applies backpressure to its message's sender.
     shares: Vec<Share>,
     /// Whether the link is connected. A disconnected link applies no backpressure.
@@ -118,19 +127,61 @@ impl State {
     }
 
     fn drop_deliveries(&mut self) {
-        self.messages
-            .iter_mut()
-            .for_each(|(_, queued)| queued.delivery = None);
+        let ready = self.priority.iter_mut().chain(&mut self.ordinary);
+        for (_, queued) in ready.chain(&mut self.batch) {
+            queued.delivery = None;
+        }
     }
 
-    fn pop(&mut self) -> Option<Queued> {
+    fn release_batch(&mut self) {
+        self.batch_bytes = 0;
+        for (len, queued) in self.batch.drain(..) {
+            let overtakes = match &queued.body {
+                Body::LogCopy(copy)
+                    if len > SMALL_BYTES || self.ordinary_logs.contains_key(&copy.sid) =>
+                {
+                    *self.ordinary_logs.entry(copy.sid.clone()).or_default() += 1;
+                    false
+                }
+                Body::LogCopy(_) => true,
+                _ => !queued.reliable,
+            };
+            if overtakes {
+                self.priority_bytes += len;
+                self.priority.push_back((len, queued));
+            } else {
+                self.ordinary.push_back((len, queued));
+            }
+        }
+    }
+
+    fn pop_ordinary(&mut self) -> Option<(usize, Queued)> {
+        let (len, queued) = self.ordinary.pop_front()?;
+        if let Body::LogCopy(copy) = &queued.body
+            && let Some(count) = self.ordinary_logs.get_mut(&copy.sid)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.ordinary_logs.remove(&copy.sid);
+            }
+        }
+        Some((len, queued))
+    }
+
+    fn pop(&mut self, is_window_open: bool) -> Option<Queued> {
         if self.batch_at.is_some_and(|at| at <= Instant::now()) {
             // A timer that stays set saves the wakeup by the next batch's first message.
-            self.batch_at = (self.ready < self.messages.len()).then(next_batch);
-            self.ready = self.messages.len();
+            self.batch_at = (!self.batch.is_empty()).then(next_batch);
+            self.release_batch();
         }
-        self.ready = self.ready.checked_sub(1)?;
-        let (len, queued) = self.messages.pop_front()?;
+        let (len, queued) = match self.priority.pop_front() {
+            Some((len, queued)) => {
+                self.priority_bytes -= len;
+                (len, queued)
+            }
+            None if is_window_open => self.pop_ordinary()?,
+            None => return None,
+        };
         self.bytes -= len;
         if self.bytes <= BYTES_CONGESTED {
             self.shares.clear();
@@ -141,6 +192,11 @@ impl State {
 
 fn next_batch() -> Instant {
     next_aligned_tick(BATCH_INTERVAL).into_std()
+}
+
+/// Returns the latest time at which another thread can hand over a copy for the links' next batch.
+pub(crate) fn before_next_batch() -> Instant {
+    next_batch() - BATCH_LEAD
 }
 
 impl Queue {
@@ -154,17 +210,18 @@ impl Queue {
     pub(super) fn push(&self, mut queued: Queued) -> bool {
         let len = queued.len();
         let mut state = lock(&self.0.state);
-        if state.is_closed || state.bytes > queued.limit() {
+        if state.is_closed || !queued.fits(&state) {
             return false;
         }
         if state.is_down() {
             queued.delivery = None;
         }
         state.bytes += len;
-        let waits = queued.may_wait() && state.bytes < BATCH_BYTES;
-        state.messages.push_back((len, queued));
+        state.batch_bytes += len;
+        let waits = queued.may_wait() && state.batch_bytes < BATCH_BYTES;
+        state.batch.push((len, queued));
         if !waits {
-            state.ready = state.messages.len();
+            state.release_batch();
         } else if state.batch_at.is_none() {
             state.batch_at = Some(next_batch());
         } else {
@@ -206,13 +263,14 @@ impl Drop for Queue {
 }
 
 impl QueueReceiver {
-    /// Receives the next message. Returns `None` once the queue is closed and empty. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Queued> {
+    /// Receives the next message, but only an overtaking one unless `is_window_open`.
+    /// Returns `None` once the queue is closed and empty. Cancel safe.
+    pub(super) async fn next(&mut self, is_window_open: bool) -> Option<Queued> {
         loop {
             let batch_at = {
                 let mut state = lock(&self.0.state);
-                let next = state.pop();
-                if next.is_some() || state.is_closed && state.messages.is_empty() {
+                let next = state.pop(is_window_open);
+                if next.is_some() || state.is_closed && state.bytes == 0 {
                     return next;
                 }
                 state.batch_at
@@ -282,21 +340,25 @@ mod tests {
         let replayed = (0..1000).take_while(|_| queue.push(data("PA_a", true)));
         let replayed = replayed.count();
         assert!((300..1000).contains(&replayed), "{replayed} messages");
-        assert!(!queue.push(data("", false)), "may be lost");
+        let lossy = (0..1000).take_while(|_| queue.push(data("", false)));
+        assert_eq!(lossy.count(), 11);
+        for _ in 0..11 {
+            assert!(!waiting.next(false).await.expect("waits").reliable);
+        }
         let new = (0..1000).take_while(|_| queue.push(data("", true))).count();
         assert!((300..1000).contains(&new), "{new} messages");
         // Messages are dequeued in order, which frees their capacity.
         for _ in 0..replayed {
-            let queued = waiting.next().await.expect("waits");
+            let queued = waiting.next(true).await.expect("waits");
             assert!(matches!(queued.body, Body::Data(data) if data.only == "PA_a"));
         }
         assert!(queue.push(data("", true)));
         drop(queue);
         for _ in 0..=new {
-            let queued = waiting.next().await.expect("waits");
+            let queued = waiting.next(true).await.expect("waits");
             assert!(matches!(queued.body, Body::Data(data) if data.only.is_empty()));
         }
-        assert!(waiting.next().await.is_none());
+        assert!(waiting.next(true).await.is_none());
     }
 
     #[tokio::test]
@@ -310,7 +372,7 @@ mod tests {
         queue.hold_while_congested(backlog.add(1));
         assert!(backlog.bytes() > 0);
         for _ in 0..queued {
-            assert!(waiting.next().await.is_some());
+            assert!(waiting.next(true).await.is_some());
         }
         assert_eq!(backlog.bytes(), 0);
         for _ in 0..20 {
@@ -333,10 +395,13 @@ mod tests {
     #[tokio::test]
     async fn copies_wait_for_the_timer_a_full_batch_or_another_message() {
         let (queue, mut waiting) = Queue::new();
-        let ready = || lock(&queue.0.state).ready;
+        let ready = || {
+            let state = lock(&queue.0.state);
+            state.priority.len() + state.ordinary.len()
+        };
         assert!(queue.push(copy()) && queue.push(copy()));
         assert_eq!(ready(), 0);
-        assert!(waiting.next().await.is_some());
+        assert!(waiting.next(true).await.is_some());
         assert_eq!(ready(), 1);
         assert!(
             queue.push(copy())
@@ -350,6 +415,38 @@ mod tests {
             .take_while(|_| queue.push(copy()) && ready() == 3)
             .count();
         assert!((200..300).contains(&batch), "{batch}");
+    }
+
+    #[test]
+    fn small_receive_log_overtakes_all_but_the_earlier_logs_of_its_participant() {
+        let (queue, _waiting) = Queue::new();
+        let push = |sid: &str, len| {
+            let copy = proto::LogCopy {
+                sid: sid.into(),
+                log: vec![0; len].into(),
+                is_urgent: true,
+                ..Default::default()
+            };
+            assert!(queue.push(Queued {
+                body: Body::LogCopy(copy),
+                ..data("", true)
+            }));
+        };
+        let take = |is_window_open| {
+            let taken = std::iter::from_fn(|| lock(&queue.0.state).pop(is_window_open));
+            Vec::from_iter(taken.map(|queued| match queued.body {
+                Body::LogCopy(copy) => copy.log.len(),
+                _ => 0,
+            }))
+        };
+        assert!(queue.push(data("", true)));
+        push("PA_bulk", 9000);
+        push("PA_bulk", 1);
+        push("PA_other", 2);
+        assert_eq!(take(false), [2]);
+        assert_eq!(take(true), [0, 9000, 1]);
+        push("PA_bulk", 3);
+        assert_eq!(take(false), [3]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flotilla_model::id::{BootId, NodeId};
 use futures_util::future::join_all;
+use prost::Message as _;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, mpsc};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,6 +31,10 @@ use crate::telemetry::Metrics;
 const REPLIES_MAX: usize = 64;
 /// Maximum number of frames between acknowledgements.
 const ACKNOWLEDGE_EVERY: u64 = 64;
+/// Maximum bytes between acknowledgements, so that the sender's window stays open.
+const ACKNOWLEDGE_BYTES: usize = super::link::WINDOW_MIN / 4;
+/// Size in bytes above which a participant's receive logs stay out of the reply to a batch of claims.
+const BATCHED_LOG_BYTES: usize = 64 * 1024;
 /// Delay before acknowledging a data frame. After 25 ms, its sender would also copy the message to a standby.
 const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(10);
 /// Maximum acknowledgement delay for any frame.
@@ -172,6 +177,7 @@ impl Shared {
         reply(&replies, link_reply::Message::Welcome(welcome)).await?;
         let mut handled = sequence;
         let mut acknowledged = sequence;
+        let mut bytes = 0;
         let mut is_soon = false;
         let mut is_awaited = false;
         let mut due = tokio::time::interval(ACKNOWLEDGE_AFTER);
@@ -181,6 +187,7 @@ impl Shared {
                 biased;
                 message = requests.message() => message?,
                 () = async { if !is_awaited { due.tick().await; } }, if handled > acknowledged => {
+                    bytes = 0;
                     is_awaited = false;
                     is_soon = false;
                     acknowledged = handled;
@@ -196,11 +203,15 @@ impl Shared {
                     if is_data && !std::mem::replace(&mut is_soon, true) {
                         due.reset_after(ACKNOWLEDGE_DATA_AFTER);
                     }
+                    if frame.sequence != 0 {
+                        bytes += frame.encoded_len();
+                    }
                     match self.handle_frame(node, &sender, stream, frame).await {
                         Some(sequence) => handled = handled.max(sequence),
                         None => return Ok(()),
                     }
-                    if handled - acknowledged >= ACKNOWLEDGE_EVERY {
+                    if handled - acknowledged >= ACKNOWLEDGE_EVERY || bytes >= ACKNOWLEDGE_BYTES {
+                        bytes = 0;
                         is_soon = false;
                         acknowledged = handled;
                         acknowledge(&replies, handled).await?;
@@ -335,7 +346,17 @@ impl Mesh for MeshService {
         let answering = tokio::spawn(async move {
             let batch = std::mem::take(&mut first.batch).into_iter();
             let batch = join_all(batch.map(|request| claims.claim(request)));
-            let (reply, batch) = tokio::join!(claims.claim(first), batch);
+            let (mut reply, mut batch) = tokio::join!(claims.claim(first), batch);
+            // A hostile participant can fill its logs with megabytes, which must delay no other claim.
+            if !batch.is_empty() {
+                for one in batch.iter_mut().chain([&mut reply]) {
+                    let bytes: usize = one.logs.iter().map(|copy| copy.log.len()).sum();
+                    if bytes > BATCHED_LOG_BYTES {
+                        one.logs.clear();
+                        one.omits_logs = true;
+                    }
+                }
+            }
             Response::new(ClaimReply { batch, ..reply })
         });
         answering

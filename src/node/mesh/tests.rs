@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use flotilla_control::liveness::table::{HealthFault, IDLE_GRACE};
 use flotilla_model::State;
-use tokio::net::TcpListener;
+use flotilla_raft::Lane;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
+use super::claims::ClaimQueue;
 use super::enroll::{self, EnrollError, Enrollment};
 use super::proto::mesh_client::MeshClient;
 use super::proto::mesh_server::MeshServer;
@@ -18,15 +21,22 @@ use crate::secret::{self, Secrets};
 const SECRET: &str = "a secret for tests";
 const SKEW: Duration = Duration::from_secs(5);
 
-/// A handler for takeover claims that has no sessions to release.
+/// A handler for takeover claims that has no sessions to release. A claim's epoch is the size of its receive log.
 struct NoClaims;
 
 #[tonic::async_trait]
 impl Claims for NoClaims {
     fn store_log(&self, _: proto::LogCopy) {}
 
-    async fn claim(&self, _: proto::ClaimRequest) -> proto::ClaimReply {
-        proto::ClaimReply::default()
+    async fn claim(&self, request: proto::ClaimRequest) -> proto::ClaimReply {
+        let log = vec![0; request.epoch as usize].into();
+        proto::ClaimReply {
+            logs: vec![proto::LogCopy {
+                log,
+                ..Default::default()
+            }],
+            ..Default::default()
+        }
     }
 }
 
@@ -190,6 +200,75 @@ async fn reliable_frames_arrive_once_and_in_order_across_reconnects() {
     let health = sender.health()[&NodeId(2)];
     assert_eq!(health.boot, Some(BootId(200)));
     assert!(!sender.send(NodeId(3), data(0), true), "no such node");
+}
+
+#[tokio::test]
+async fn flood_on_a_narrow_link_does_not_delay_the_receive_log_of_another_room() {
+    let mut receiver = TestNode::new(2).await;
+    // The link carries 1 MB a second, so the flood needs eight seconds.
+    let narrow = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = narrow.local_addr().expect("bound").to_string();
+    let target = receiver.address.clone();
+    tokio::spawn(async move {
+        while let Ok((near, _)) = narrow.accept().await {
+            let far = TcpStream::connect(&target).await.expect("listens");
+            let ((mut from_near, mut to_near), (mut from_far, mut to_far)) =
+                (near.into_split(), far.into_split());
+            tokio::spawn(async move { tokio::io::copy(&mut from_far, &mut to_near).await });
+            tokio::spawn(async move {
+                let mut buffer = vec![0; 10_000];
+                while let Ok(len @ 1..) = from_near.read(&mut buffer).await
+                    && to_far.write_all(&buffer[..len]).await.is_ok()
+                {
+                    tokio::time::sleep(Duration::from_micros(len as u64)).await;
+                }
+            });
+        }
+    });
+    let sender = Mesh::new(own(1), channels(SECRET), metrics());
+    sender.set_nodes(&BTreeMap::from([(NodeId(2), address)]));
+    let copy = |sid: &str, len| {
+        Body::LogCopy(proto::LogCopy {
+            sid: sid.into(),
+            log: vec![0; len].into(),
+            ..Default::default()
+        })
+    };
+    for sequence in 0..256 {
+        let message = Data {
+            sequence,
+            payload: vec![0; 16_000].into(),
+            ..Data::default()
+        };
+        assert!(sender.send(NodeId(2), Body::Data(message), true));
+        assert!(sender.send(NodeId(2), copy("PA_flood", 16_000), true));
+    }
+    assert_eq!(receiver.next().await.sequence, 0);
+    let (confirm, confirmed) = tokio::sync::oneshot::channel();
+    let receipt = Receipt::new(move || _ = confirm.send(()));
+    assert!(sender.send_with_receipt(NodeId(2), copy("PA_other", 200), &receipt));
+    drop(receipt);
+    confirmed.await.expect("the standby has the log");
+    let overtaken = 255 - receiver.inbound.len();
+    assert!(overtaken > 200, "{overtaken} messages");
+}
+
+#[tokio::test]
+async fn large_receive_logs_follow_the_other_replies_of_a_batch_of_claims() {
+    let receiver = TestNode::new(2).await;
+    let channel = channels(SECRET).get(&receiver.address, Lane::Mesh);
+    let (channel, queue) = (channel.expect("an address"), ClaimQueue::default());
+    let claim = |epoch| {
+        let request = proto::ClaimRequest {
+            epoch,
+            ..Default::default()
+        };
+        queue.send(channel.clone(), request, Duration::from_secs(60))
+    };
+    let (mut large, small) = (claim(3_000_000), claim(100));
+    assert_eq!(small.await.expect("a reply").logs[0].log.len(), 100);
+    assert!(large.try_recv().is_err());
+    assert_eq!(large.await.expect("a reply").logs[0].log.len(), 3_000_000);
 }
 
 #[tokio::test]

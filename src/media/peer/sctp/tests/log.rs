@@ -186,7 +186,7 @@ proptest! {
         hops in proptest::collection::vec((
             proptest::collection::vec((prop_oneof![1_usize..50, 1000_usize..9000], any::<bool>(), 0_u64..60), 1..20),
             0_u64..900,
-            0_u64..60,
+            prop_oneof![0_u64..60, 100_u64..2000],
             any::<bool>(),
         ), 1..4),
     ) {
@@ -204,7 +204,7 @@ proptest! {
                     link.browser.send_lossy(LOSSY, &message);
                 } else {
                     // Pion can send the payload protocol identifier 0.
-link.browser.send(STREAM, [BINARY, 0][len % 2], &message);
+                    link.browser.send(STREAM, [BINARY, 0][len % 2], &message);
                     sent.push(message);
                 }
                 link.run_for(ms(pause));
