@@ -34,6 +34,9 @@ pub enum ProposeError {
     /// Not applied: this node already has too many pending proposals.
     #[error("too many changes are waiting on this node")]
     Overloaded,
+    /// Not applied: this node's disk returns this error.
+    #[error("this node accepts no change until its disk works again: {0}")]
+    Disk(String),
     /// Not applied: the command is larger than a log entry may be.
     #[error("change of {size} bytes exceeds the log entry limit of {max} bytes")]
     TooLarge {

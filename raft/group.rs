@@ -40,6 +40,9 @@ use crate::types::{Member, Metrics, StoredMembership, TypeConfig};
 /// Timeout for the leadership transfer during shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// Duration of a disk error from which this node refuses its proposals. Shorter errors only delay them.
+const DISK_ERROR_TOLERATED: Duration = Duration::from_millis(500);
+
 /// A handle to a Raft group on this node. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {
@@ -310,6 +313,11 @@ impl Group {
         command: Command,
         deadline: Duration,
     ) -> Result<Reply, ProposeError> {
+        if let Some((error, lasted)) = self.health().error
+            && lasted > DISK_ERROR_TOLERATED
+        {
+            return Err(ProposeError::Disk(error.to_string()));
+        }
         let item = self.item(request, command)?;
         let core = &self.core;
         let Some(mut ticket) = core.pending.register(&item) else {
@@ -548,6 +556,9 @@ impl Group {
             tracing::warn!(%successor, %error, "leadership transfer timed out during shutdown; the other voters will elect a leader");
         }
         core.stop.send_replace(true);
+        if core.owns_storage {
+            core.storage.stop_retries();
+        }
         if let Err(error) = core.raft.shutdown().await {
             tracing::warn!(%error, "the Raft group did not stop cleanly; the next start recovers from the log");
         }
@@ -689,6 +700,12 @@ impl Core {
         let voters: Vec<String> = config.voter_ids().map(|id| id.to_string()).collect();
         if voters.is_empty() {
             return "this node is in no cluster: bootstrap or join one".to_owned();
+        }
+        let health = self.storage.health();
+        let waited = health.pending.unwrap_or_default();
+        if !self.storage.is_simulated() && waited > self.config.propose_timeout / 2 {
+            let node = self.config.node;
+            return format!("the disk of node {node} has not finished a write for {waited:.0?}");
         }
         let voters = voters.join(", ");
         match metrics.current_leader {

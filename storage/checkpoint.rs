@@ -14,9 +14,9 @@ use std::thread::JoinHandle;
 use sled::IVec;
 
 use crate::database::{self, Database, Write, panic_text};
-use crate::fault::{HealthCell, StoreError};
+use crate::fault::{Activity, HealthCell, StoreError};
 use crate::keys::GroupId;
-use crate::tree::Tree;
+use crate::tree::SharedTree;
 
 /// A simulated journal checkpoint completes after fewer than this many commits.
 #[cfg(feature = "simulation")]
@@ -35,7 +35,7 @@ pub(crate) struct Backlog {
     /// Bytes added to `active`, including overwritten records.
     active_bytes: usize,
     frozen: Option<Frozen>,
-    tree: Tree,
+    tree: SharedTree,
     executor: Executor,
 }
 
@@ -138,7 +138,7 @@ impl Backlog {
                 return Ok(record.as_deref().map(IVec::from));
             }
         }
-        database::read(&self.tree, key)
+        database::read(&self.tree.get()?, key)
     }
 
     /// Freezes the active memtable and starts flushing it to the database. Panics if a flush is
@@ -240,9 +240,15 @@ fn run(
     health: &HealthCell,
 ) {
     while let Ok(writes) = memtables.recv() {
+        let mut is_repeat = false;
         let outcome = catch_unwind(AssertUnwindSafe(|| {
-            let writes = writes.iter();
-            database.store(writes.map(|(key, record)| (key, record.as_deref())))
+            health.repeat(Activity::Checkpoint, || {
+                if std::mem::replace(&mut is_repeat, true) {
+                    database.reopen()?;
+                }
+                let writes = writes.iter();
+                database.store(writes.map(|(key, record)| (key, record.as_deref())))
+            })
         }))
         .unwrap_or_else(|panic| {
             let why = format!("the checkpoint panicked: {}", panic_text(&*panic));
@@ -251,7 +257,7 @@ fn run(
         drop(writes);
         if let Err(fault) = &outcome {
             tracing::error!(%fault, "storage failed, refusing all further work");
-            health.fail(fault);
+            health.fail(&fault.clone().into_fatal());
         }
         let failed = outcome.is_err();
         if report.send(outcome).is_err() || failed {

@@ -6,20 +6,23 @@
 //!
 //! The background flusher is disabled, so only the checkpoint thread writes. As a result, sled
 //! never reuses space that an unsynced write has freed. Readers share the handle.
+//!
+//! After an I/O error, sled refuses all writes, and its file's cached pages may differ from the disk.
+//! [`Database::reopen`] discards both, which leaves the state after a power cut.
 
 use std::fs::{self, File};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 #[cfg(any(test, feature = "simulation"))]
 use crate::disk::Disk;
-use crate::fault::{Corruption, OpenError, RecordError, StoreError};
+use crate::fault::{Corruption, OpenError, RecordError, StoreError, corruption};
 use crate::identity::{Layout, failed, lost, sync_folder};
 use crate::keys::Key;
 use crate::record::{self, Kind};
-use crate::tree::Tree;
+use crate::tree::{SharedTree, Tree};
 
 /// The sled segment size, in bytes.
 ///
@@ -51,7 +54,8 @@ pub(crate) type Write = (sled::IVec, Option<Vec<u8>>);
 /// An open sled database, with a file descriptor for calling fdatasync on it.
 #[derive(Debug)]
 pub(crate) struct Database {
-    tree: Tree,
+    tree: SharedTree,
+    folder: PathBuf,
     /// The descriptor for fdatasync. `None` under simulation.
     file: Option<File>,
     #[cfg(any(test, feature = "planted-bugs"))]
@@ -112,14 +116,15 @@ impl Database {
         initialized: bool,
     ) -> Result<Self, OpenError> {
         let mut database = Self {
-            tree: Tree::Simulated(disk.clone()),
+            tree: SharedTree::new(Tree::Simulated(disk.clone())),
+            folder: layout.database(),
             file: None,
             #[cfg(any(test, feature = "planted-bugs"))]
             plant: None,
             #[cfg(any(test, feature = "planted-bugs"))]
             commits: 0,
         };
-        if !initialized && database.tree.range(..).next().is_none() {
+        if !initialized && database.tree.get()?.range(..).next().is_none() {
             database.store_marker()?;
         }
         database.check_marker(layout)?;
@@ -145,8 +150,25 @@ impl Database {
     }
 
     /// Returns a handle for reading the database.
-    pub(crate) fn reader(&self) -> Tree {
+    pub(crate) fn reader(&self) -> SharedTree {
         self.tree.clone()
+    }
+
+    /// Opens the database again from what the disk has. The caller must then store its last writes again.
+    pub(crate) fn reopen(&mut self) -> Result<(), StoreError> {
+        let io = |error: &dyn std::fmt::Display| StoreError::Io(error.to_string().into());
+        // Until the disk works, the old instance still serves reads.
+        probe(&self.folder.with_extension("probe")).map_err(|error| io(&error))?;
+        drop(self.tree.replace(None));
+        let reopened = open_sled(&self.folder).map_err(|error| io(&error))?;
+        sync_tree(&self.folder).map_err(|error| io(&error))?;
+        let tree = reopened.tree.get()?;
+        if read(&tree, &Key::Marker.encode())?.is_none() {
+            return Err(corruption(&Key::Marker, RecordError::Missing));
+        }
+        self.file = reopened.file;
+        self.tree.replace(Some(tree));
+        Ok(())
     }
 
     /// Stores writes durably, in batches. The call is not atomic, but is safe to repeat after a
@@ -161,10 +183,11 @@ impl Database {
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
+        let tree = self.tree.get()?;
         let mut bytes = 0;
         let mut count = 0;
         for (key, record) in writes {
-            let written = self.tree.put(key, record);
+            let written = tree.put(key, record);
             written.map_err(|error| sled_failed("write", &error))?;
             count += 1;
             bytes += key.len() + record.map_or(0, <[u8]>::len);
@@ -182,7 +205,7 @@ impl Database {
 
     /// Flushes and syncs the database, which makes all earlier writes durable.
     fn commit(&mut self) -> Result<(), StoreError> {
-        let synced = match &self.tree {
+        let synced = match self.tree.get()? {
             Tree::Sled(tree) => {
                 let flushed = tree.flush();
                 flushed.map_err(|error| sled_failed("flush", &error))?;
@@ -191,9 +214,7 @@ impl Database {
             #[cfg(feature = "simulation")]
             Tree::Simulated(disk) => disk.commit_records(),
         };
-        synced.map_err(|error| {
-            StoreError::Failed(format!("fdatasync of the database: {error}").into())
-        })
+        synced.map_err(|error| StoreError::Io(format!("fdatasync of the database: {error}").into()))
     }
 
     fn sync_file(&self) -> io::Result<()> {
@@ -227,7 +248,7 @@ impl Database {
             })
         };
         let key = Key::Marker.encode();
-        let record = read(&self.tree, &key)?;
+        let record = read(&self.tree.get()?, &key)?;
         // The marker record is written when the database is created, so its absence means data
         // loss.
         let record = record.ok_or_else(|| corruption(RecordError::Missing))?;
@@ -241,7 +262,7 @@ impl Database {
     }
 
     fn has_groups(&self, path: &Path) -> Result<bool, OpenError> {
-        let first = self.tree.scan_prefix(Key::groups_prefix()).next();
+        let first = self.tree.get()?.scan_prefix(Key::groups_prefix()).next();
         first
             .transpose()
             .map(|found| found.is_some())
@@ -258,7 +279,7 @@ pub(crate) fn read(tree: &Tree, key: &[u8]) -> Result<Option<sled::IVec>, StoreE
 }
 
 pub(crate) fn sled_failed(what: &str, error: &sled::Error) -> StoreError {
-    StoreError::Failed(format!("{what} of the database: {error}").into())
+    StoreError::Io(format!("{what} of the database: {error}").into())
 }
 
 fn create(path: &Path) -> Result<(), OpenError> {
@@ -284,35 +305,65 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
             .map_err(|panic| format!("it panicked: {}", panic_text(&*panic)))?
             .map_err(|error| error.to_string())
     };
+    let file = path.join("db");
+    let open_file = || File::options().write(true).open(&file);
+    // This process has locked the data directory, so only a recently closed sled instance can hold
+    // sled's lock. Its threads or a forked child may still have the file open, so wait.
     let began = Instant::now();
+    let may_wait = || {
+        std::thread::sleep(Duration::from_millis(20));
+        began.elapsed() < UNLOCK_TIMEOUT
+    };
+    if let Ok(existing) = open_file() {
+        while matches!(existing.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+            if !may_wait() {
+                return Err(refused("could not acquire its lock".into()));
+            }
+        }
+        discard_cache(&existing).map_err(failed("cannot sync", &file))?;
+    }
     let tree = loop {
         match open() {
             Ok(tree) => break tree,
-            // This process has locked the data directory, so only a recently closed sled instance
-            // can hold sled's lock. Its threads or a forked child may still have the file open, so
-            // retry.
-            Err(reason) if reason.contains("could not acquire lock") => {
-                if began.elapsed() > UNLOCK_TIMEOUT {
-                    return Err(refused(reason));
-                }
-                std::thread::sleep(Duration::from_millis(20));
-            }
+            Err(reason) if reason.contains("could not acquire lock") && may_wait() => {}
             Err(reason) => return Err(refused(reason)),
         }
     };
-    let file = path.join("db");
-    let file = File::options()
-        .write(true)
-        .open(&file)
-        .map_err(failed("cannot open", &file))?;
+    let file = open_file().map_err(failed("cannot open", &file))?;
     Ok(Database {
-        tree: Tree::Sled(tree),
+        tree: SharedTree::new(Tree::Sled(tree)),
+        folder: path.to_owned(),
         file: Some(file),
         #[cfg(any(test, feature = "planted-bugs"))]
         plant: None,
         #[cfg(any(test, feature = "planted-bugs"))]
         commits: 0,
     })
+}
+
+/// Makes later reads of `file` come from the disk. After a failed fdatasync, also of an earlier process,
+/// Linux keeps the unwritten pages as clean ones.
+fn discard_cache(file: &File) -> io::Result<()> {
+    file.sync_data()?;
+    #[cfg(target_os = "linux")]
+    {
+        use std::os::fd::AsRawFd as _;
+        #[expect(unsafe_code, reason = "the standard library has no call for it")]
+        // SAFETY: the descriptor is open during the call, which takes no pointers.
+        unsafe {
+            libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED);
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the disk stores two further segments, in a temporary file at `path`.
+fn probe(path: &Path) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    fs::remove_file(path)?;
+    let mut zeros = io::Read::take(io::repeat(0), 2 * SEGMENT as u64);
+    io::copy(&mut zeros, &mut file)?;
+    file.sync_data()
 }
 
 /// Syncs the database's directory recursively, and also its parent directory.
@@ -425,6 +476,6 @@ mod tests {
         let mut database = Database::open(&layout, false).expect("a fresh folder");
         database.plant(crate::fault::Plant::FailCheckpoint(1));
         assert_eq!(database.commit(), Ok(()));
-        assert!(matches!(database.commit(), Err(StoreError::Failed(_))));
+        assert!(matches!(database.commit(), Err(StoreError::Io(_))));
     }
 }

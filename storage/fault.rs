@@ -1,21 +1,25 @@
 //! Storage errors and disk health.
 //!
 //! An [`OpenError`] names the cause and the remedy. After a failed write, flush or fdatasync, the
-//! disk's state is unknown, so the store permanently rejects all operations. The writer records
-//! that failure in [`HealthCell`], and the node watches it.
+//! disk's state is unknown. The store then writes the same data again from memory until that succeeds,
+//! and acknowledges nothing meanwhile. Only corruption or a panic stops it for good.
 
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::fd_reserve;
 use crate::keys::Key;
 pub use crate::record::RecordError;
+use crate::{fd_reserve, lock};
+
+/// The first and the longest pause between two attempts after an I/O error.
+pub(crate) const RETRY_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(10), Duration::from_millis(500));
 
 /// Describes a corrupt or missing record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,7 +182,10 @@ pub enum OpenError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// A write or sync failed. The store rejects all further operations.
+    /// A read, write or sync failed. An open store repeats it.
+    #[error("{0}; check the disk (space, cables, kernel log)")]
+    Io(Arc<str>),
+    /// The store rejects all further operations.
     #[error(
         "storage failed and refuses all work: {0}. Nothing that was not acknowledged may be \
          relied on. Check the disk (space, cables, kernel log), then restart the node"
@@ -228,6 +235,14 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Converts the error that has stopped the store, so that no caller repeats its operation.
+    pub(crate) fn into_fatal(self) -> Self {
+        match self {
+            Self::Failed(why) | Self::Io(why) => Self::Failed(why),
+            other => Self::Failed(other.to_string().into()),
+        }
+    }
+
     pub(crate) fn file(what: impl fmt::Display, error: &io::Error) -> Self {
         let what = what.to_string();
         let reason = error.to_string();
@@ -263,6 +278,8 @@ impl From<StoreError> for io::Error {
 pub struct Health {
     /// The fatal error, or `None` while the store is healthy.
     pub failure: Option<StoreError>,
+    /// The I/O error after which the store repeats an operation, and how long it has tried.
+    pub error: Option<(StoreError, Duration)>,
     /// Number of disk commits since the store was opened.
     pub commits: u64,
     /// Latency of the most recent disk commit.
@@ -277,11 +294,23 @@ pub struct Health {
     pub retries: u64,
 }
 
+/// An activity that an I/O error interrupts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Activity {
+    Commit,
+    Checkpoint,
+    Read,
+}
+
 /// The shared state behind [`Health`] reports. Statistics are atomics, because every commit updates
 /// them. A fatal error is published on a watch channel, so that the node is notified immediately.
 #[derive(Debug)]
 pub(crate) struct HealthCell {
     failure: watch::Sender<Option<StoreError>>,
+    /// Whether I/O errors are retried. They are not while the store opens or closes, or under simulation.
+    retries_io: AtomicBool,
+    /// The first error of each interrupted [`Activity`], with its time.
+    errors: Mutex<[Option<(StoreError, Instant)>; 3]>,
     opened: Instant,
     commits: AtomicU64,
     last_us: AtomicU64,
@@ -297,6 +326,8 @@ impl HealthCell {
     pub(crate) fn new() -> Self {
         Self {
             failure: watch::Sender::new(None),
+            retries_io: AtomicBool::new(false),
+            errors: Mutex::default(),
             opened: Instant::now(),
             commits: AtomicU64::new(0),
             last_us: AtomicU64::new(0),
@@ -304,6 +335,51 @@ impl HealthCell {
             max_us: AtomicU64::new(0),
             began_us: AtomicU64::new(0),
             retries: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn set_retries_io(&self, retries_io: bool) {
+        self.retries_io.store(retries_io, Ordering::Relaxed);
+    }
+
+    /// Records the outcome of an attempt. Returns whether the caller must repeat it.
+    pub(crate) fn must_repeat<T>(
+        &self,
+        activity: Activity,
+        outcome: &Result<T, StoreError>,
+    ) -> bool {
+        let slot = &mut lock(&self.errors)[activity as usize];
+        match outcome {
+            Err(error @ StoreError::Io(_)) if self.retries_io.load(Ordering::Relaxed) => {
+                slot.get_or_insert_with(|| {
+                    tracing::error!(%error, "the disk has failed; calls continue, and this node retries");
+                    (error.clone(), Instant::now())
+                });
+                true
+            }
+            _ => {
+                if slot.take().is_some() && outcome.is_ok() {
+                    tracing::info!(?activity, "the disk works again");
+                }
+                false
+            }
+        }
+    }
+
+    /// Calls `attempt` until it has no I/O error, or the store closes. Blocks the thread.
+    pub(crate) fn repeat<T>(
+        &self,
+        activity: Activity,
+        mut attempt: impl FnMut() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let (mut pause, longest) = RETRY_BACKOFF;
+        loop {
+            let outcome = attempt();
+            if !self.must_repeat(activity, &outcome) {
+                return outcome;
+            }
+            std::thread::sleep(pause);
+            pause = longest.min(pause * 2);
         }
     }
 
@@ -354,6 +430,9 @@ impl HealthCell {
         let began = self.began_us.load(Ordering::Relaxed);
         Health {
             failure: self.failure.borrow().clone(),
+            error: (lock(&self.errors).iter().flatten())
+                .min_by_key(|(_, since)| *since)
+                .map(|(error, since)| (error.clone(), since.elapsed())),
             commits: self.commits.load(Ordering::Relaxed),
             latency_last: micros_of(&self.last_us),
             latency_mean: micros_of(&self.mean_us),
@@ -379,14 +458,16 @@ fn micros(duration: Duration) -> u64 {
 pub enum Plant {
     /// Acknowledges writes without syncing the journal.
     SkipFdatasync,
-    /// Fails the nth fdatasync of the journal, counted from 0.
+    /// Fails the nth fdatasync of the journal, counted from 0. Its record is lost, as after a failed writeback.
     FailFdatasync(u64),
     /// Fails the nth fdatasync of the database, counted from 0.
     FailCheckpoint(u64),
+    /// Fails each fdatasync while the flag is set.
+    FailWhile(Arc<AtomicBool>),
     /// Overrides the journal file size, in bytes, to force frequent rotation.
     JournalSize(u64),
     /// Stalls journal checkpoints while the flag is set.
-    HoldCheckpoints(Arc<std::sync::atomic::AtomicBool>),
+    HoldCheckpoints(Arc<AtomicBool>),
 }
 
 #[cfg(test)]

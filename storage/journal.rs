@@ -12,10 +12,11 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::database::Write;
 use crate::disk::{Disk, DiskFile};
-use crate::fault::{Corruption, OpenError, RecordError, StoreError};
+use crate::fault::{Activity, Corruption, HealthCell, OpenError, RecordError, StoreError};
 use crate::identity::{Layout, failed, lost};
 use crate::record::{self, HEADER, Kind};
 
@@ -50,6 +51,7 @@ const PREFIX: usize = 8 + 8;
 #[derive(Debug)]
 pub(crate) struct Journal {
     folder: PathBuf,
+    health: Arc<HealthCell>,
     files: [Segment; 2],
     /// Index of the active file in `files`.
     current: usize,
@@ -99,6 +101,7 @@ impl Journal {
     pub(crate) fn open(
         layout: &Layout,
         initialized: bool,
+        health: Arc<HealthCell>,
     ) -> Result<(Self, Vec<Write>), OpenError> {
         let path = layout.journal();
         let disk = &layout.disk;
@@ -193,6 +196,7 @@ impl Journal {
         let files = <[Segment; 2]>::try_from(files).expect("there are two names");
         let journal = Self {
             folder: path,
+            health,
             files,
             current,
             next: last + 1,
@@ -259,18 +263,17 @@ impl Journal {
             segment.last.is_none_or(|last| last < self.recorded),
             "only checkpointed records may be overwritten"
         );
-        let cut = segment.written > self.size;
-        if cut {
-            // An oversized batch has extended the file, so shrink it again.
-            let cut = segment.file.set_len(self.size);
-            cut.map_err(|error| self.failed("truncate", &error))?;
-            self.files[other].written = self.size;
-        }
-        self.files[other].position = 0;
+        segment.position = 0;
         self.current = other;
-        if cut {
-            let synced = self.fdatasync();
-            synced.map_err(|error| self.failed("fdatasync", &error))?;
+        if segment.written > self.size {
+            // An oversized batch has extended the file, so shrink it again.
+            Arc::clone(&self.health).repeat(Activity::Commit, || {
+                let cut = self.files[other].file.set_len(self.size);
+                cut.map_err(|error| self.failed("truncate", &error))?;
+                let synced = self.fdatasync();
+                synced.map_err(|error| self.failed("fdatasync", &error))
+            })?;
+            self.files[other].written = self.size;
         }
         Ok(())
     }
@@ -290,20 +293,23 @@ impl Journal {
     pub(crate) fn append(&mut self, writes: &[Write]) -> Result<(), StoreError> {
         let mut buffer = std::mem::take(&mut self.buffer);
         encode(self.next, self.checkpointed, writes, &mut buffer);
-        let segment = &self.files[self.current];
-        let end = segment.position + buffer.len() as u64;
-        if end > segment.written {
-            self.grow(end)?;
-        }
-        let segment = &self.files[self.current];
-        let outcome = segment.file.write_all_at(&buffer, segment.position);
+        let end = self.files[self.current].position + buffer.len() as u64;
+        // Linux marks pages as clean after a failed fdatasync, so a second one alone would write nothing.
+        // Each attempt therefore writes the whole record again.
+        let outcome = Arc::clone(&self.health).repeat(Activity::Commit, || {
+            if end > self.files[self.current].written {
+                self.grow(end)?;
+            }
+            let segment = &self.files[self.current];
+            let written = segment.file.write_all_at(&buffer, segment.position);
+            written.map_err(|error| self.failed("write", &error))?;
+            let synced = self.fdatasync();
+            synced.map_err(|error| self.failed("fdatasync", &error))
+        });
         buffer.clear();
         buffer.shrink_to(4 * PREALLOCATION_BYTES as usize);
         self.buffer = buffer;
-        outcome.map_err(|error| self.failed("write", &error))?;
-        let synced = self.fdatasync();
-        synced.map_err(|error| self.failed("fdatasync", &error))?;
-
+        outcome?;
         let segment = &mut self.files[self.current];
         segment.position = end;
         segment.last = Some(self.next);
@@ -337,9 +343,14 @@ impl Journal {
         use crate::fault::Plant;
         let sync = self.syncs;
         self.syncs += 1;
-        match self.plant {
+        match &self.plant {
             Some(Plant::SkipFdatasync) => Ok(()),
-            Some(Plant::FailFdatasync(planted)) if planted == sync => {
+            Some(Plant::FailWhile(fails)) if fails.load(std::sync::atomic::Ordering::Relaxed) => {
+                Err(io::Error::other("planted error"))
+            }
+            Some(Plant::FailFdatasync(planted)) if *planted == sync => {
+                let segment = &self.files[self.current];
+                segment.file.write_all_at(&[0; BLOCK], segment.position)?;
                 Err(io::Error::other("planted error"))
             }
             _ => self.files[self.current].file.sync_data(),
@@ -353,7 +364,7 @@ impl Journal {
 
     fn failed(&self, what: &str, error: &io::Error) -> StoreError {
         let file = self.folder.join(FILES[self.current]);
-        StoreError::Failed(format!("{what} of the journal {}: {error}", file.display()).into())
+        StoreError::Io(format!("{what} of the journal {}: {error}", file.display()).into())
     }
 }
 

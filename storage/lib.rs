@@ -31,7 +31,7 @@ mod writer;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use openraft::RaftTypeConfig;
@@ -49,7 +49,7 @@ use crate::keys::GroupId;
 pub use crate::log::LogStore;
 use crate::queue::{Op, Queue};
 pub use crate::snapshot::{SnapshotReader, SnapshotStore, SnapshotWriter, StoredSnapshot};
-use crate::tree::Tree;
+use crate::tree::{SharedTree, Tree};
 use crate::writer::Writer;
 
 /// A node's open and locked data directory. Clones share it.
@@ -67,8 +67,7 @@ pub(crate) struct Inner {
     pub(crate) layout: Layout,
     pub(crate) queue: Arc<Queue>,
     pub(crate) health: Arc<HealthCell>,
-    /// The database's read handle, or `None` after closing.
-    tree: RwLock<Option<Tree>>,
+    tree: SharedTree,
     /// The writer and the data directory lock. The first call to `close` takes them.
     resources: Mutex<Option<(WriterMode, Option<FolderLock>)>>,
     /// The journal writer, which callers run inline under simulation. `None` if a dedicated thread
@@ -152,7 +151,8 @@ impl Storage {
             identity::check(&layout, stored, &identity)?;
         }
         let mut database = Database::open(&layout, stored.is_some())?;
-        let (mut journal, writes) = Journal::open(&layout, stored.is_some())?;
+        let health = Arc::new(HealthCell::new());
+        let (mut journal, writes) = Journal::open(&layout, stored.is_some(), Arc::clone(&health))?;
         if stored.is_none() && !writes.is_empty() {
             let what = "it holds a journal, but the file `identity` is missing";
             return Err(identity::lost(&layout, what));
@@ -171,7 +171,6 @@ impl Storage {
         journal.close()?;
         prepare(&mut journal, &mut database);
 
-        let health = Arc::new(HealthCell::new());
         let queue = Arc::new(Queue::new(Arc::clone(&health)));
         let tree = database.reader();
         #[cfg(feature = "simulation")]
@@ -206,7 +205,7 @@ impl Storage {
             layout,
             queue,
             health,
-            tree: RwLock::new(Some(tree)),
+            tree,
             resources: Mutex::new(Some((mode, lock))),
             #[cfg(feature = "simulation")]
             inline_writer,
@@ -225,7 +224,10 @@ impl Storage {
         &self,
         name: &str,
     ) -> Result<(LogStore<C>, SnapshotStore), OpenError> {
-        open::group(&self.inner, name)
+        let opened = open::group(&self.inner, name)?;
+        // A simulated store has no thread that could wait for the disk.
+        self.inner.health.set_retries_io(!self.is_simulated());
+        Ok(opened)
     }
 
     /// Durably stores the cluster id in the data directory. Fails if the directory already belongs
@@ -302,6 +304,11 @@ impl Storage {
         self.inner.health.watch()
     }
 
+    /// Lets operations fail that wait for the disk after an I/O error. Call it before stopping their callers.
+    pub fn stop_retries(&self) {
+        self.inner.health.set_retries_io(false);
+    }
+
     /// Flushes queued writes, copies the journal into the database and closes the store. Remaining
     /// handles get [`StoreError::Closed`].
     pub fn close(self) {
@@ -329,13 +336,15 @@ impl Inner {
     /// Returns a read handle of the database, unless the store has failed or closed.
     pub(crate) fn reader(&self) -> Result<Tree, StoreError> {
         self.health.check()?;
-        let tree = self.tree.read().unwrap_or_else(PoisonError::into_inner);
-        tree.clone().ok_or(StoreError::Closed)
+        match self.tree.get() {
+            Err(_) if self.queue.is_closed() => Err(StoreError::Closed),
+            tree => tree,
+        }
     }
 
     /// Returns whether the store still accepts operations.
     pub(crate) fn is_open(&self) -> bool {
-        self.reader().is_ok() && !self.queue.is_closed()
+        self.health.check().is_ok() && !self.queue.is_closed()
     }
 
     /// Marks a Raft group as closed after its last handle is dropped.
@@ -347,6 +356,7 @@ impl Inner {
         let Some((mode, folder_lock)) = lock(&self.resources).take() else {
             return;
         };
+        self.health.set_retries_io(false);
         self.queue.close();
         match mode {
             WriterMode::Thread(thread) => {
@@ -357,7 +367,7 @@ impl Inner {
             #[cfg(feature = "simulation")]
             WriterMode::Inline => while !self.write_now() {},
         }
-        *self.tree.write().unwrap_or_else(PoisonError::into_inner) = None;
+        drop(self.tree.replace(None));
         drop(folder_lock);
     }
 }

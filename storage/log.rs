@@ -19,7 +19,7 @@ use openraft::{OptionalSend, RaftLogReader, RaftTypeConfig};
 
 use crate::Inner;
 use crate::database;
-use crate::fault::{RecordError, StoreError, corruption};
+use crate::fault::{Activity, HealthCell, RETRY_BACKOFF, RecordError, StoreError, corruption};
 use crate::keys::{GroupId, Key, Slot};
 use crate::queue::{Callback, Encoded, Job, Op, Progress};
 use crate::record::{self, Kind};
@@ -228,7 +228,34 @@ impl<C: RaftTypeConfig> LogStore<C> {
         Ok(entries)
     }
 
-    fn read(&self, range: impl RangeBounds<u64>, limit: usize) -> Result<Vec<C::Entry>, StoreError>
+    /// Like [`Self::read_once`], but waits for the disk after an I/O error.
+    async fn read(
+        &self,
+        range: impl RangeBounds<u64> + Clone,
+        limit: usize,
+    ) -> Result<Vec<C::Entry>, StoreError>
+    where
+        C::Entry: Clone,
+    {
+        let health = &self.inner().health;
+        let mut interruption = None;
+        loop {
+            let outcome = self.read_once(range.clone(), limit);
+            if outcome.is_ok() && interruption.is_none()
+                || !health.must_repeat(Activity::Read, &outcome)
+            {
+                return outcome;
+            }
+            interruption.get_or_insert_with(|| Interruption(health));
+            tokio::time::sleep(RETRY_BACKOFF.1).await;
+        }
+    }
+
+    fn read_once(
+        &self,
+        range: impl RangeBounds<u64>,
+        limit: usize,
+    ) -> Result<Vec<C::Entry>, StoreError>
     where
         C::Entry: Clone,
     {
@@ -286,6 +313,16 @@ impl<C: RaftTypeConfig> LogStore<C> {
     }
 }
 
+/// Withdraws a read's error from the health report, also if the read is cancelled.
+struct Interruption<'a>(&'a HealthCell);
+
+impl Drop for Interruption<'_> {
+    fn drop(&mut self) {
+        self.0
+            .must_repeat(Activity::Read, &Err::<(), _>(StoreError::Closed));
+    }
+}
+
 fn cached_entries<C: RaftTypeConfig>(
     state: &State<C>,
     from: u64,
@@ -321,7 +358,7 @@ where
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        Ok(self.read(range, usize::MAX)?)
+        Ok(self.read(range, usize::MAX).await?)
     }
 
     async fn read_vote(&mut self) -> Result<Option<VoteOf<C>>, io::Error> {
@@ -334,7 +371,7 @@ where
         start: u64,
         end: u64,
     ) -> Result<Vec<C::Entry>, io::Error> {
-        Ok(self.read(start..end, READ_BYTES_MAX)?)
+        Ok(self.read(start..end, READ_BYTES_MAX).await?)
     }
 }
 

@@ -4,9 +4,11 @@
 //! all committed writes and a prefix of the later ones.
 
 use std::ops::RangeBounds;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use sled::IVec;
 
+use crate::fault::StoreError;
 #[cfg(feature = "simulation")]
 use crate::simulation::SimulatedDisk;
 
@@ -19,6 +21,29 @@ pub(crate) enum Tree {
     Sled(sled::Db),
     #[cfg(feature = "simulation")]
     Simulated(SimulatedDisk),
+}
+
+/// The current [`Tree`] of a database, which is opened again after an I/O error. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedTree(Arc<RwLock<Option<Tree>>>);
+
+impl SharedTree {
+    pub(crate) fn new(tree: Tree) -> Self {
+        Self(Arc::new(RwLock::new(Some(tree))))
+    }
+
+    /// Returns a handle. The database cannot be opened again until it is dropped.
+    pub(crate) fn get(&self) -> Result<Tree, StoreError> {
+        let tree = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        tree.clone()
+            .ok_or_else(|| StoreError::Io("the database is not open".into()))
+    }
+
+    /// Returns the previous tree, so that the caller closes it outside the lock.
+    pub(crate) fn replace(&self, tree: Option<Tree>) -> Option<Tree> {
+        let mut current = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut current, tree)
+    }
 }
 
 /// An iterator over records in key order.

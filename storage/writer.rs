@@ -6,7 +6,7 @@
 //! written at most once per [`FLUSH_DELAY`].
 //!
 //! If both journal files are full, commits wait for the checkpoint and the queue applies
-//! backpressure. After the first failure, the writer rejects all jobs.
+//! backpressure. An I/O error delays a commit in the same way. After any other failure, the writer rejects all jobs.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,7 +18,7 @@ use sled::IVec;
 
 use crate::checkpoint::{Backlog, CheckpointMark};
 use crate::database::{VALUE_MAX, Write, panic_text};
-use crate::fault::{HealthCell, RecordError, StoreError, corruption};
+use crate::fault::{Activity, HealthCell, RecordError, StoreError, corruption};
 use crate::journal::Journal;
 use crate::keys::{GroupId, Key, Slot};
 use crate::queue::{Batch, Encoded, Job, Op, Progress, Queue, Run};
@@ -165,10 +165,7 @@ impl Writer {
         });
         result.map_err(|fault| {
             tracing::error!(%fault, "storage failed, refusing all further work");
-            let fault = match fault {
-                failed @ StoreError::Failed(_) => failed,
-                other => StoreError::Failed(other.to_string().into()),
-            };
+            let fault = fault.into_fatal();
             self.health.fail(&fault);
             fault
         })
@@ -433,7 +430,9 @@ impl Writer {
         let staged = self.staged.iter().rev().find(|(key, _)| *key == bytes);
         let record = match staged {
             Some((_, record)) => record.as_deref().map(IVec::from),
-            None => self.backlog.get(&bytes)?,
+            None => self
+                .health
+                .repeat(Activity::Commit, || self.backlog.get(&bytes))?,
         };
         let record = record.ok_or_else(|| corrupt(RecordError::Missing))?;
         let body = record::verify(Kind::Run, &bytes, &record).map_err(corrupt)?;

@@ -34,7 +34,7 @@ pub use port::{ShardSockets, SharedPort, Steering};
 const DATAGRAM_BYTES_MAX: usize = 2048;
 /// Datagrams per call of [`Socket::receive`]. A larger batch delays timers, and a smaller one costs
 /// system calls.
-const BATCH_MAX: usize = 256;
+pub const BATCH_MAX: usize = 256;
 /// Requested `SO_RCVBUF` and `SO_SNDBUF`. The kernel may grant less.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum wait for send buffer space before a datagram is dropped. A longer wait delays receiving,

@@ -39,7 +39,6 @@ pub mod regions;
 pub mod register;
 
 use crate::takeover::Takeover;
-use health::JoinOutcomes;
 
 /// Interval for updating the room and participant gauges, and for detecting that the region has no
 /// participants.
@@ -72,8 +71,6 @@ pub struct Follower {
     pub sessions: Arc<Sessions>,
     /// Closes the signal connections that this node passes to lost nodes.
     pub close_forwarded: Box<dyn Fn(&State) + Send + Sync>,
-    /// Recent join outcomes, for the health check.
-    pub outcomes: JoinOutcomes,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
 }
@@ -102,7 +99,6 @@ impl Follower {
                         }
                         let before = &change.before;
                         self.takeover.history.decided(before, &state, &change.events);
-                        self.outcomes.record(Instant::now(), self.node, &change.events);
                         self.count_closed_rooms(&change);
                         if change.events.iter().any(Event::is_node_event) {
                             self.link(&state);

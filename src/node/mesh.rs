@@ -33,7 +33,7 @@ mod ticker;
 pub(crate) mod tunnel;
 
 pub use call::{Replies, Unreachable};
-pub use ping::{LocalHealth, SharedLiveness};
+pub use ping::SharedLiveness;
 pub(crate) use queue::before_next_batch;
 pub use service::{Claims, MeshService, ServiceConfig, crash};
 pub use ticker::Ticker;

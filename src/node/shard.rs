@@ -306,6 +306,7 @@ impl Shards {
                 lease: lease.clone(),
                 fenced: None,
                 iteration_start: Instant::now(),
+                drained_at: Instant::now(),
                 handling: None,
             };
             let thread = std::thread::Builder::new()
@@ -417,6 +418,8 @@ struct Shard {
     fenced: Option<Fenced>,
     /// Start of the current event loop iteration.
     iteration_start: Instant,
+    /// When the sockets were last empty. All unread datagrams have arrived since.
+    drained_at: Instant,
     /// Network path of the datagram being processed. After a panic, it identifies the responsible
     /// client.
     handling: Option<Path>,

@@ -26,6 +26,8 @@ fn tamper(folder: &Path, key: &Key, change: impl FnOnce(Vec<u8>) -> Option<Vec<u
     let bytes = key.encode();
     let value = database
         .reader()
+        .get()
+        .expect("open")
         .get(&bytes)
         .expect("a read")
         .expect("the record is there");
@@ -160,12 +162,13 @@ async fn opening_a_log_detects_missing_or_incomplete_entries() {
 }
 
 #[tokio::test]
-async fn store_rejects_all_operations_after_a_failed_fdatasync() {
+async fn stopping_store_rejects_all_operations_after_a_failed_fdatasync() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     drop(open_probe(folder.path()));
     let storage = Storage::open_planted(folder.path(), identity(), Plant::FailFdatasync(4))
         .expect("the folder opens");
     let mut probe = Probe::open(&storage, "home").expect("the group opens");
+    storage.stop_retries();
     let mut failure = storage.watch_failure();
     let mut acknowledged = 0;
     loop {
@@ -215,6 +218,7 @@ async fn fdatasync_failure_while_saving_a_raft_snapshot_leaves_the_old_or_new_on
         let storage =
             Storage::open_planted(folder.path(), identity(), plant).expect("the folder opens");
         let probe = Probe::open(&storage, "home").expect("the group opens");
+        storage.stop_retries();
         let mut saved = 0;
         for number in 1..=4 {
             if probe.snapshots().save(&[number], &b"data"[..]).is_err() {

@@ -355,12 +355,63 @@ async fn batch_larger_than_a_journal_file_is_durable() {
 }
 
 #[tokio::test]
-async fn database_flush_error_stops_the_store_without_losing_log_entries() {
+async fn store_writes_its_data_again_after_a_failed_fdatasync() {
+    for plant in [Plant::FailFdatasync(4), Plant::FailCheckpoint(2)] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        drop(open_probe(folder.path()));
+        let is_journal = matches!(plant, Plant::FailFdatasync(_));
+        let storage = Storage::open_planted(folder.path(), identity(), plant).expect("it opens");
+        let mut probe = Probe::open(&storage, "home").expect("the group opens");
+        // Few entries stay in the journal, where recovery would notice a lost record.
+        let entries: Vec<_> = (0..if is_journal { 8 } else { 200 }).map(entry).collect();
+        for entry in &entries {
+            let queued = probe.append(vec![entry.clone()]).await.expect("an append");
+            queued.await.expect("a commit");
+        }
+        assert_eq!(probe.contents().await.expect("a log").entries, entries);
+        if is_journal {
+            assert_eq!(contents(crash(folder.path()).path()).await.entries, entries);
+        }
+        let health = storage.health();
+        assert_eq!((health.failure, health.error), (None, None));
+        drop(probe);
+        storage.close();
+        assert_eq!(contents(folder.path()).await.entries, entries);
+    }
+}
+
+#[tokio::test]
+async fn commit_waits_for_a_failed_disk_until_it_recovers_or_the_store_closes() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let fails = Arc::new(AtomicBool::new(false));
+    let plant = Plant::FailWhile(Arc::clone(&fails));
+    let storage = Storage::open_planted(folder.path(), identity(), plant).expect("it opens");
+    let mut probe = Probe::open(&storage, "home").expect("the group opens");
+    for (index, recovers) in [(0, true), (1, false)] {
+        fails.store(true, Ordering::Relaxed);
+        let mut queued = Box::pin(probe.append(vec![entry(index)]).await.expect("an append"));
+        while storage.health().error.is_none() {
+            let waited = tokio::time::timeout(Duration::from_millis(50), &mut queued).await;
+            assert!(waited.is_err(), "{waited:?}");
+        }
+        if recovers {
+            fails.store(false, Ordering::Relaxed);
+        } else {
+            storage.clone().close();
+        }
+        assert_eq!(queued.await.is_ok(), recovers);
+        assert_eq!(storage.health().error, None);
+    }
+}
+
+#[tokio::test]
+async fn database_flush_error_ends_a_stopping_store_without_losing_log_entries() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     drop(open_probe(folder.path()));
     let plant = Plant::FailCheckpoint(2);
     let storage = Storage::open_planted(folder.path(), identity(), plant).expect("it opens");
     let mut probe = Probe::open(&storage, "home").expect("the group opens");
+    storage.stop_retries();
     let mut acknowledged = 0;
     loop {
         let Ok(queued) = probe.append(vec![entry(acknowledged)]).await else {

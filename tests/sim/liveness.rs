@@ -462,7 +462,8 @@ impl World {
         } else {
             HealthFault::None
         };
-        let action = self.view(id, |view, _, guard| guard.tick(view, health_fault));
+        self.process(id).liveness.set_own_fault(health_fault);
+        let action = self.view(id, |view, _, guard| guard.tick(view));
         match action {
             Action::None => {}
             Action::Expired(_) => self.lease_expired(id),

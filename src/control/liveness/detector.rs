@@ -98,6 +98,8 @@ pub struct FailureDetector {
     /// The last time that this detector saw each node start or recover. Silence before that time
     /// does not count toward the node's failure timeout.
     returned_at: BTreeMap<NodeId, Instant>,
+    /// When at least half of the nodes were last unhealthy. They do not all recover at the same instant.
+    common_fault_at: Option<Instant>,
 }
 
 impl FailureDetector {
@@ -111,6 +113,7 @@ impl FailureDetector {
             campaign: None,
             serving: BTreeMap::new(),
             returned_at: BTreeMap::new(),
+            common_fault_at: None,
         }
     }
 
@@ -220,26 +223,25 @@ impl FailureDetector {
         }
     }
 
-    /// Declares a node lost if it keeps reporting a health fault. Does nothing if at least half of
-    /// the nodes are unhealthy. The fault is then probably cluster-wide, and moving participants
-    /// would not help.
+    /// Declares a node lost if its disk or log keeps failing while most nodes are healthy. Such a node
+    /// asks its clients to move, but would never learn of the removal of one that stays.
     fn evict_unhealthy(&mut self, view: &View<'_>, steps: &mut Vec<Step>) {
+        if !view
+            .liveness
+            .is_mostly_healthy(view.now, self.config.lost_after)
+        {
+            self.common_fault_at = Some(view.now);
+            return;
+        }
         if view.leader != Some(self.node) {
             return;
         }
         let liveness = view.liveness.all();
-        let unhealthy: BTreeMap<NodeId, Instant> = liveness
+        let unhealthy = liveness
             .iter()
-            .filter_map(|(node, peer)| Some((*node, peer.health_fault?.1)))
-            .collect();
-        let healthy = 1 + liveness
-            .iter()
-            .filter(|(node, peer)| !unhealthy.contains_key(node) && !peer.is_gone(view.now))
-            .count();
-        if unhealthy.len() >= healthy {
-            return;
-        }
+            .filter_map(|(node, peer)| Some((*node, peer.health_fault?.1)));
         for (node, since) in unhealthy {
+            let since = since.max(self.common_fault_at.unwrap_or(since));
             let Some(record) = view.state.nodes.get(&node) else {
                 continue;
             };

@@ -92,6 +92,7 @@ pub fn recovery(state: &State, record: &Node, is_open: bool) -> Recovery {
 pub struct Guard {
     config: GuardConfig,
     renewer: LeaseRenewer,
+    /// Since when this node has been unhealthy among mostly healthy nodes. `None` while it is healthy.
     unhealthy_since: Option<Instant>,
     healthy_since: Instant,
     /// Time of the last confirmed contact with the leader.
@@ -117,9 +118,9 @@ impl Guard {
         }
     }
 
-    /// Renews or expires the lease. `health_fault` is the result of this node's health check.
-    pub fn tick(&mut self, view: &View<'_>, health_fault: HealthFault) -> Action {
-        let action = self.check_lease(view, health_fault);
+    /// Renews or expires the lease.
+    pub fn tick(&mut self, view: &View<'_>) -> Action {
+        let action = self.check_lease(view);
         match action {
             Action::Expired(_) | Action::ExpiredAndRead(_) => {
                 self.redirect_at = Some(view.now + REDIRECT_AFTER);
@@ -139,7 +140,7 @@ impl Guard {
         action
     }
 
-    fn check_lease(&mut self, view: &View<'_>, health_fault: HealthFault) -> Action {
+    fn check_lease(&mut self, view: &View<'_>) -> Action {
         let now = view.now;
         let contact = self.contact(view);
         let own = view.state.nodes.get(&self.config.node);
@@ -149,7 +150,7 @@ impl Guard {
         let mut expired = None;
         // Keep evaluating health while this node is declared lost, so that it can serve again once
         // healthy.
-        let is_unhealthy = self.is_unhealthy(now, health_fault);
+        let is_unhealthy = self.is_unhealthy(view);
         if is_lost || is_unhealthy {
             if self.renewer.revoke() {
                 expired = Some(if is_lost {
@@ -233,17 +234,23 @@ impl Guard {
 
     /// Returns whether this node must stop serving because its disk or its state machine has
     /// stalled for too long. The node decides this itself, because the stall may prevent it from
-    /// applying the leader's `NodeLost` command.
-    fn is_unhealthy(&mut self, now: Instant, health_fault: HealthFault) -> bool {
-        if health_fault == HealthFault::None {
+    /// applying the leader's `NodeLost` command. It keeps its lease if the leader would not send that.
+    fn is_unhealthy(&mut self, view: &View<'_>) -> bool {
+        let now = view.now;
+        if view.liveness.own_fault() == HealthFault::None {
             if self.unhealthy_since.take().is_some() {
                 self.healthy_since = now;
             }
             return false;
         }
-        let since = *self.unhealthy_since.get_or_insert(now);
-        matches!(health_fault, HealthFault::Disk | HealthFault::Log)
-            && now.saturating_duration_since(since) >= self.self_fence_timeout()
+        let since = self.unhealthy_since.get_or_insert(now);
+        if !view
+            .liveness
+            .is_mostly_healthy(now, self.config.failure_timeout)
+        {
+            *since = now;
+        }
+        now.saturating_duration_since(*since) >= self.self_fence_timeout()
     }
 }
 

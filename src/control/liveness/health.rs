@@ -1,5 +1,4 @@
-//! Detects faults of a running node: a stalled disk, a stalled log, or sessions that fail to
-//! connect.
+//! Detects faults of a running node: a stalled or failed disk, or a stalled log.
 //!
 //! `node/control/health.rs` feeds samples to [`HealthCheck`] and reports the result in ping replies. If
 //! a fault persists, the leader moves this node's participants to other nodes.
@@ -11,23 +10,18 @@ use std::time::{Duration, Instant};
 const WRITE_MAX: Duration = Duration::from_secs(2);
 /// Maximum time that a committed log entry may stay unapplied before the node counts as unhealthy.
 const APPLY_MAX: Duration = Duration::from_secs(2);
-/// Failed client connections make this node unhealthy only if it had at least this many recent
-/// joins. A few clients may fail because of their own firewalls.
-pub const JOINS_MIN: usize = 10;
 
 use super::table::HealthFault;
 
 /// One sample of this node's health indicators.
 #[derive(Clone, Copy, Debug)]
 pub struct HealthSample {
-    /// Elapsed time of the disk write in progress.
+    /// Elapsed time of the disk write in progress, with its repeats after an error.
     pub writing: Option<Duration>,
     /// Index of the last log entry known to be committed.
     pub committed: Option<u64>,
     /// Index of the last applied log entry.
     pub applied: Option<u64>,
-    /// The number of recent joins, and how many of them never connected.
-    pub joins: (usize, usize),
 }
 
 /// Decides from periodic health samples whether this node is healthy.
@@ -47,7 +41,6 @@ impl HealthCheck {
             Some((applied, since)) if applied == sample.applied => Some((applied, since)),
             _ => Some((sample.applied, now)),
         };
-        let (joins, failed) = sample.joins;
         if sample.writing.is_some_and(|writing| writing > WRITE_MAX) {
             HealthFault::Disk
         } else if self
@@ -55,8 +48,6 @@ impl HealthCheck {
             .is_some_and(|(_, since)| now.saturating_duration_since(since) > APPLY_MAX)
         {
             HealthFault::Log
-        } else if joins >= JOINS_MIN && failed > joins / 2 {
-            HealthFault::Sessions
         } else {
             HealthFault::None
         }
@@ -71,7 +62,6 @@ mod tests {
         writing: None,
         committed: Some(7),
         applied: Some(7),
-        joins: (0, 0),
     };
 
     #[test]

@@ -23,16 +23,15 @@ use flotilla_model::id::{BootId, NodeId};
 use super::delay::Delays;
 
 /// A fault of a node that still responds to pings.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum HealthFault {
     /// The node is healthy.
+    #[default]
     None,
-    /// A disk write has stalled.
+    /// A disk write has stalled or failed.
     Disk,
     /// The node has stopped applying committed entries.
     Log,
-    /// Most new sessions on the node fail to connect.
-    Sessions,
 }
 
 /// The result of an indirect ping, as reported by the node that was asked to ping.
@@ -199,6 +198,7 @@ pub struct LivenessTable {
     peers: BTreeMap<NodeId, Liveness>,
     delays: Delays,
     is_idle: bool,
+    own_fault: HealthFault,
 }
 
 impl LivenessTable {
@@ -212,6 +212,32 @@ impl LivenessTable {
     #[must_use]
     pub fn of(&self, node: NodeId) -> Option<&Liveness> {
         self.peers.get(&node)
+    }
+
+    /// Returns the result of this node's health check.
+    #[must_use]
+    pub const fn own_fault(&self) -> HealthFault {
+        self.own_fault
+    }
+
+    /// Records the result of this node's health check.
+    pub const fn set_own_fault(&mut self, fault: HealthFault) {
+        self.own_fault = fault;
+    }
+
+    /// Returns whether the healthy nodes outnumber the unhealthy ones, this node included. Otherwise the fault
+    /// is probably common to all, and a takeover would not help. A report older than `within` does not count.
+    #[must_use]
+    pub fn is_mostly_healthy(&self, now: Instant, within: Duration) -> bool {
+        let running = self.peers.values().filter(|peer| !peer.is_gone(now));
+        let is_healthy =
+            |peer: &Liveness| peer.health_fault.is_none() || self.silence(peer, now) >= within;
+        let all = running
+            .map(is_healthy)
+            .chain([self.own_fault == HealthFault::None]);
+        all.map(|is_healthy| if is_healthy { 1 } else { -1 })
+            .sum::<i32>()
+            > 0
     }
 
     /// Starts monitoring a node.

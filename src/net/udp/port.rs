@@ -81,6 +81,8 @@ impl SharedPort {
                     ..join(*ip)?.0
                 })
             });
+            // Without timestamps, a shard estimates the age of its datagrams.
+            let _ = enable_timestamps(&main.socket);
             shards.push(ShardSockets {
                 main,
                 waker,

@@ -22,7 +22,7 @@ use super::detector::with_view;
 use super::register;
 use crate::hub::Hub;
 use crate::inbox::Message;
-use crate::mesh::{LocalHealth, Mesh, Ticker};
+use crate::mesh::{Mesh, Ticker};
 use crate::proposal::new_request;
 use crate::telemetry::Metrics;
 
@@ -39,8 +39,6 @@ pub struct FenceConfig {
     /// This node may be declared lost after it has been unhealthy or cut off from the leader for
     /// this long.
     pub lost_after: Duration,
-    /// The result of this node's health check.
-    pub local_health: LocalHealth,
     /// Whether this node accepts participants. False once it is stopping.
     pub open: Arc<AtomicBool>,
     /// The node's metrics.
@@ -102,8 +100,7 @@ impl Fence {
     }
 
     fn tick(&mut self) {
-        let health_fault = self.config.local_health.get();
-        match self.decide(|guard, view| guard.tick(view, health_fault)) {
+        match self.decide(Guard::tick) {
             Action::None => {}
             Action::Expired(reason) => self.handle_expiry(reason),
             Action::Read => self.start_recovery(),
@@ -143,7 +140,7 @@ impl Fence {
         if self.config.open.load(std::sync::atomic::Ordering::Relaxed) {
             warn!(
                 reason,
-                "the lease has expired; this node sends no media until it reaches a majority again"
+                "the lease has expired; until it reaches a majority again, this node serves only clients that it still hears"
             );
         }
         self.config.metrics.lease_expirations.inc();

@@ -10,7 +10,6 @@ impl From<HealthFault> for proto::HealthFault {
             HealthFault::None => Self::None,
             HealthFault::Disk => Self::Disk,
             HealthFault::Log => Self::Log,
-            HealthFault::Sessions => Self::Sessions,
         }
     }
 }
@@ -21,7 +20,6 @@ impl From<proto::HealthFault> for HealthFault {
             proto::HealthFault::None => Self::None,
             proto::HealthFault::Disk => Self::Disk,
             proto::HealthFault::Log => Self::Log,
-            proto::HealthFault::Sessions => Self::Sessions,
         }
     }
 }

@@ -9,7 +9,6 @@
 //! that the process has exited.
 
 use std::io;
-use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -61,6 +60,17 @@ impl SharedLiveness {
     #[must_use]
     pub fn of(&self, node: NodeId) -> Option<Liveness> {
         lock(&self.table).of(node).copied()
+    }
+
+    /// Returns the health fault that this node reports in its ping replies.
+    #[must_use]
+    pub fn own_fault(&self) -> HealthFault {
+        lock(&self.table).own_fault()
+    }
+
+    /// Sets the health fault to report.
+    pub fn set_own_fault(&self, fault: HealthFault) {
+        lock(&self.table).set_own_fault(fault);
     }
 
     /// Records a tick of a timer with period `expected`. A late tick means that this process
@@ -161,29 +171,6 @@ impl SharedLiveness {
     }
 }
 
-/// The health fault that this node reports in its ping responses. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct LocalHealth {
-    health_fault: Arc<AtomicI32>,
-}
-
-impl LocalHealth {
-    /// Returns the current health fault.
-    #[must_use]
-    pub fn get(&self) -> HealthFault {
-        proto::HealthFault::try_from(self.health_fault.load(Ordering::Relaxed))
-            .map_or(HealthFault::None, HealthFault::from)
-    }
-
-    /// Sets the health fault to report.
-    pub fn set(&self, health_fault: HealthFault) {
-        self.health_fault.store(
-            proto::HealthFault::from(health_fault).into(),
-            Ordering::Relaxed,
-        );
-    }
-}
-
 /// Sends an indirect ping request to the node at `address`. Returns `None` on failure or timeout.
 pub(super) async fn indirect_ping(
     channels: &Channels,
@@ -208,15 +195,13 @@ fn token(started: Instant) -> u64 {
 /// The receiving end of one stream of pings.
 pub(super) struct Responder {
     mesh: Mesh,
-    local_health: LocalHealth,
     started: Instant,
 }
 
 impl Responder {
-    pub(super) fn new(mesh: Mesh, local_health: LocalHealth) -> Self {
+    pub(super) fn new(mesh: Mesh) -> Self {
         Self {
             mesh,
-            local_health,
             started: Instant::now(),
         }
     }
@@ -235,6 +220,7 @@ impl Responder {
             liveness.answered.notify_one();
             return None;
         }
+        let own_fault = self.mesh.liveness().own_fault();
         let mut table = lock(&liveness.table);
         let now = Instant::now();
         table.record_ping(node, boot, now);
@@ -247,7 +233,7 @@ impl Responder {
             token: request.token,
             node: own.node.0,
             boot: own.boot.0,
-            health_fault: proto::HealthFault::from(self.local_health.get()).into(),
+            health_fault: proto::HealthFault::from(own_fault).into(),
             own_token: (request.has_turn && grace.is_none()).then(|| token(self.started)),
             grace_ms: grace.and_then(|length| length.as_millis().try_into().ok()),
         })

@@ -24,7 +24,7 @@ use super::proto::{
     EnrollRequest, Frame, HeartbeatReply, Hello, IndirectPingReply, IndirectPingRequest, LinkReply,
     LinkRequest, LogCopy, PingReply, PingRequest, TunnelChunk, Welcome, link_reply, link_request,
 };
-use super::{Body, Inbound, LocalHealth, LocalNode, lock, tunnel};
+use super::{Body, Inbound, LocalNode, lock, tunnel};
 use crate::telemetry::Metrics;
 
 /// Capacity of the channel that feeds a response stream.
@@ -59,8 +59,6 @@ pub struct ServiceConfig {
     pub claims: Arc<dyn Claims>,
     /// This node's outgoing links, which provide the other nodes' addresses and liveness.
     pub mesh: super::Mesh,
-    /// The health fault that this node reports.
-    pub local_health: LocalHealth,
     /// Whether the `Crash` RPC, which kills this process, is allowed.
     pub may_crash: bool,
     /// The node's metrics.
@@ -375,7 +373,7 @@ impl Mesh for MeshService {
     ) -> Result<Response<Self::PingStream>, Status> {
         let shared = self.shared.clone();
         let config = &shared.config;
-        let responder = Responder::new(config.mesh.clone(), config.local_health.clone());
+        let responder = Responder::new(config.mesh.clone());
         // End the stream on an error or on a ping from another cluster. The remote node reconnects.
         let is_ours = move |ping: &PingRequest| ping.cluster_id == shared.config.own.cluster_id;
         let replies = request

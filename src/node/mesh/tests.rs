@@ -46,7 +46,6 @@ struct TestNode {
     inbound: mpsc::Receiver<Inbound>,
     address: String,
     mesh: Mesh,
-    local_health: LocalHealth,
     server: Option<tokio::runtime::Runtime>,
 }
 
@@ -79,7 +78,6 @@ impl TestNode {
         let channels = channels(SECRET);
         let mesh = Mesh::new(own(node), channels.clone(), metrics());
         let own_mesh = mesh.clone();
-        let local_health = LocalHealth::default();
         let mut side = Self {
             service: MeshService::new(ServiceConfig {
                 own: own(node),
@@ -104,12 +102,10 @@ impl TestNode {
                 },
                 claims: Arc::new(NoClaims),
                 mesh: own_mesh.clone(),
-                local_health: local_health.clone(),
                 may_crash: false,
                 metrics: metrics(),
             }),
             mesh: own_mesh,
-            local_health,
             channels,
             inbound,
             address: "127.0.0.1:0".into(),
@@ -459,7 +455,7 @@ async fn node_detects_the_process_exit_of_another_node_within_400_ms() {
     assert_eq!(peer().boot, Some(BootId(200)));
     assert!(!peer().is_gone(Instant::now()));
     assert_eq!(peer().health_fault, None);
-    other.local_health.set(HealthFault::Disk);
+    other.mesh.liveness().set_own_fault(HealthFault::Disk);
     eventually("the health fault is reported", || {
         peer()
             .health_fault
@@ -548,7 +544,7 @@ async fn each_of_two_nodes_may_skip_a_liveness_ping_after_being_pinged_by_the_ot
 #[tokio::test]
 async fn node_asks_for_an_ack_of_its_ping_reply_only_if_the_pinging_node_offers_one() {
     let mesh = Mesh::new(own(2), channels(SECRET), metrics());
-    let responder = ping::Responder::new(mesh, LocalHealth::default());
+    let responder = ping::Responder::new(mesh);
     let asks = |has_turn, confirms| {
         let reply = responder.respond(&proto::PingRequest {
             has_turn,

@@ -45,7 +45,7 @@ use crate::mesh::proto::regions_server::RegionsServer;
 use crate::mesh::proto::stats_server::StatsServer;
 use crate::mesh::proto::viewers_server::ViewersServer;
 use crate::mesh::proto::workers_server::WorkersServer;
-use crate::mesh::{INBOUND_MAX, Inbound, LocalHealth, LocalNode, Mesh, MeshService, ServiceConfig};
+use crate::mesh::{INBOUND_MAX, Inbound, LocalNode, Mesh, MeshService, ServiceConfig};
 use crate::regions::Remote;
 use crate::regions::service::RegionService;
 use crate::secret::{self, Secrets};
@@ -69,7 +69,6 @@ pub(super) struct Member {
     /// The admin service on the cluster port. Unset until the shards run.
     pub(super) admin_routes: LateRoutes,
     pub(super) forwarding: Forwarding,
-    pub(super) local_health: LocalHealth,
     pub(super) secrets: Secrets,
     pub(super) cipher: Cipher,
     pub(super) bus: Bus,
@@ -160,7 +159,6 @@ impl Member {
             metrics.clone(),
             config.cluster.failure_detection,
         );
-        let local_health = LocalHealth::default();
         let hub = Hub::new(id, mesh.clone(), metrics.clone());
         let history = History::new(id, metrics.clone());
         let takeover = Takeover::new(id, group.clone(), hub.clone(), secrets.clone(), history);
@@ -188,7 +186,6 @@ impl Member {
             enrollment,
             claims: takeover.clone(),
             mesh: mesh.clone(),
-            local_health: local_health.clone(),
             may_crash: config.demo_kill,
             metrics: metrics.clone(),
         });
@@ -238,7 +235,6 @@ impl Member {
             forwarding,
             stats,
             admin_routes,
-            local_health,
             cipher,
             bus,
             secrets,

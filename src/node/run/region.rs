@@ -27,7 +27,7 @@ use super::{ClientRuntime, Media, Member, Start, Tasks, halted};
 use crate::api::webhooks;
 use crate::budget::{WriteRate, WriteRates};
 use crate::control::fence::{Fence, FenceConfig};
-use crate::control::health::{self, JoinOutcomes};
+use crate::control::health;
 use crate::control::regions::RegionLeader;
 use crate::control::{Follower, detector, detours, drain, orphans, rebalance, register};
 use crate::mesh::{FORMATS, Mesh, REMOTE_FAILURE_TIMEOUT};
@@ -76,7 +76,6 @@ impl Region {
             .hub
             .with_rooms(|rooms, _| rooms.limit_broadcasts(per_second));
         member.takeover.start(&shards);
-        let outcomes = JoinOutcomes::default();
         let forwarding = member.forwarding.clone();
         let follower = Follower {
             node: start.id,
@@ -89,7 +88,6 @@ impl Region {
             sessions: sessions.clone(),
             close_forwarded: Box::new(move |state| forwarding.close_lost(state)),
             takeover: member.takeover.clone(),
-            outcomes: outcomes.clone(),
             metrics: metrics.clone(),
         };
         tasks.spawn(follower.run());
@@ -123,7 +121,7 @@ impl Region {
             let group = group.clone();
             async move { Err(halted(&group.stopped().await)) }
         });
-        let health_check = health::watch(group.clone(), outcomes, member.local_health.clone());
+        let health_check = health::watch(group.clone(), member.mesh.liveness().clone());
         tasks.spawn(infallible(health_check));
         let open = Arc::new(AtomicBool::new(true));
         let region = Self {
@@ -234,7 +232,6 @@ impl Region {
             record,
             failure_timeout,
             lost_after,
-            local_health: member.local_health.clone(),
             open: self.open.clone(),
             metrics: start.metrics.clone(),
         };

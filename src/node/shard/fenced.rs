@@ -1,7 +1,7 @@
 //! Restricts media output while this node's lease is expired.
 //!
 //! Other nodes may take over the clients during that time. The shard therefore sends only to
-//! addresses that recently sent it a packet.
+//! addresses from which a packet has recently arrived. The kernel's timestamp tells that, however late the shard reads it.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -16,13 +16,12 @@ use tracing::info;
 /// active. It must be shorter than a client's failover time: 5 s in browsers, or the signalling
 /// ping timeout.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(3);
-/// For this long after a process stall, received packets do not mark a client as active. They may
-/// have waited in the socket while another node took over the client.
+/// For this long after a process stall, packets do not mark a client as active. The node learns
+/// meanwhile which clients have moved.
 pub(super) const RECOVERY_PERIOD: Duration = Duration::from_millis(500);
-/// A scheduling delay this long counts as a process stall. Another node may have taken over
-/// sessions during a stall. The value is below the kernel's 100 ms CPU quota period, so that CPU
-/// throttling counts too.
-pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(60);
+/// A scheduling delay this long counts as a process stall, during which another node may have taken over
+/// sessions. It exceeds the kernel's CPU quota period, so that a throttled node keeps its calls.
+pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(400);
 /// How long a shard keeps sending after the node's lease expires, because a busy host may renew the
 /// lease late. Does not apply after a process stall.
 pub(super) const LEASE_GRACE: Duration = Duration::from_secs(1);
@@ -33,10 +32,8 @@ const ADDRESSES_MAX: usize = 64 * 1024;
 pub(super) struct Fenced {
     /// When the lease expired, or when the process last stalled after that.
     since: Instant,
-    /// Whether the process was suspended or starved of CPU.
+    /// Whether the process has stalled.
     has_stalled: bool,
-    /// Whether packets that arrived during a stall may still be unread.
-    has_backlog: bool,
     last_received: HashMap<SocketAddr, Instant>,
 }
 
@@ -45,7 +42,6 @@ impl Fenced {
         Self {
             since: now,
             has_stalled: false,
-            has_backlog: false,
             last_received: HashMap::new(),
         }
     }
@@ -63,23 +59,16 @@ impl Fenced {
             );
         }
         self.has_stalled = true;
-        self.has_backlog = true;
         self.since = now;
         self.last_received.clear();
     }
 
-    /// Records that all packets queued in the sockets have been read.
-    pub(super) fn mark_drained(&mut self) {
-        self.has_backlog = false;
-    }
-
-    pub(super) fn record_packet(&mut self, now: Instant, from: SocketAddr) {
-        let is_new =
-            !self.has_backlog && now.saturating_duration_since(self.since) > RECOVERY_PERIOD;
-        if is_new
+    pub(super) fn record_packet(&mut self, arrived: Instant, from: SocketAddr) {
+        if (!self.has_stalled || arrived > self.since + RECOVERY_PERIOD)
             && (self.last_received.len() < ADDRESSES_MAX || self.last_received.contains_key(&from))
         {
-            self.last_received.insert(from, now);
+            let last = self.last_received.entry(from).or_insert(arrived);
+            *last = arrived.max(*last);
         }
     }
 

@@ -1,10 +1,11 @@
 //! Reads a shard's sockets and connections, and passes their datagrams to the engine.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use flotilla_media::engine::Engine;
 use flotilla_media::path::{Path, PathKind};
+use flotilla_net::udp::BATCH_MAX;
 
 use super::Shard;
 
@@ -37,13 +38,11 @@ impl Shard {
                 Err(error) => tracing::debug!(%error, "cannot read from an additional socket"),
             }
         }
-        let reports = self.receive_reports(now, engine, reads_all)?;
+        self.receive_reports(now, engine, reads_all)?;
         taken += self.receive_from_socket(now, engine, None)?;
         self.handoff.flush();
-        if taken + reports == 0
-            && let Some(fenced) = &mut self.fenced
-        {
-            fenced.mark_drained();
+        if taken < BATCH_MAX {
+            self.drained_at = now;
         }
         Ok(taken)
     }
@@ -59,7 +58,8 @@ impl Shard {
                 taken += 1;
                 self.handling = Some(from);
                 if let Some(fenced) = &mut self.fenced {
-                    fenced.record_packet(now, from.remote());
+                    // A stream has no timestamps.
+                    fenced.record_packet(self.drained_at, from.remote());
                 }
                 match node {
                     None => engine.handle_datagram(now, from, bytes),
@@ -78,7 +78,7 @@ impl Shard {
         now: Instant,
         engine: &mut Engine,
         reads_all: bool,
-    ) -> io::Result<usize> {
+    ) -> io::Result<()> {
         let is_asked = reads_all || self.socket.saw_reports();
         let mut taken = 0;
         while let Some(reports) = &mut self.reports
@@ -88,7 +88,7 @@ impl Shard {
             let count = reports.read(now, |from, arrived, bytes| {
                 self.handling = Some(from);
                 if let Some(fenced) = &mut self.fenced {
-                    fenced.record_packet(now, from.remote());
+                    fenced.record_packet(arrived.min(self.drained_at), from.remote());
                 }
                 self.handoff
                     .route(arrived, engine, from, bytes, |engine, bytes| {
@@ -104,7 +104,7 @@ impl Shard {
                 break;
             }
         }
-        Ok(taken)
+        Ok(())
     }
 
     fn receive_from_socket(
@@ -114,6 +114,9 @@ impl Shard {
         extra_index: Option<usize>,
     ) -> io::Result<usize> {
         let mut taken = 0;
+        let wall = SystemTime::now();
+        // The monotonic clock bounds the age, because the wall clock can jump.
+        let age_max = now - self.drained_at;
         loop {
             let fenced = &mut self.fenced;
             let handling = &mut self.handling;
@@ -122,11 +125,13 @@ impl Shard {
                 Some(at) => &mut self.extra_sockets[at],
             };
             let local = socket.local();
-            let count = socket.receive(|from, bytes| {
+            let count = socket.receive_timed(|from, stamp, bytes| {
                 let from = Path::new(from, PathKind::Udp(local));
                 *handling = Some(from);
+                let age = stamp.map(|stamp| wall.duration_since(stamp).unwrap_or_default());
+                let arrived = now - age.unwrap_or(age_max).min(age_max);
                 if let Some(fenced) = fenced {
-                    fenced.record_packet(now, from.remote());
+                    fenced.record_packet(arrived, from.remote());
                 }
                 self.handoff
                     .route(now, engine, from, bytes, |engine, bytes| {

@@ -75,54 +75,34 @@ fn after_a_process_stall_a_shard_sends_only_to_clients_that_have_sent_a_new_pack
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
     let mut fenced = Fenced::new(start);
     fenced.record_delay(start, Duration::from_secs(1));
-    // The shard reads a packet long after `RECOVERY_PERIOD`. The sockets are not drained yet, so
-    // the packet may date from the stall.
     let late = start + RECOVERY_PERIOD * 3;
-    fenced.record_packet(late, client);
-    assert!(!fenced.may_send_to(late, client));
-    fenced.mark_drained();
-    fenced.record_packet(late, client);
-    assert!(fenced.may_send_to(late, client));
+    for (arrived, may_send) in [
+        (start, false),
+        (start + RECOVERY_PERIOD, false),
+        (late, true),
+    ] {
+        fenced.record_packet(arrived, client);
+        assert_eq!(fenced.may_send_to(late, client), may_send);
+    }
     // After a second stall, the shard again stops sending to the client.
     fenced.record_delay(late, Duration::from_secs(1));
     assert!(!fenced.may_send_to(late, client));
-    fenced.record_packet(late + RECOVERY_PERIOD * 3, client);
-    assert!(!fenced.may_send_to(late + RECOVERY_PERIOD * 3, client));
-    // Check that the shard ignores packets for `RECOVERY_PERIOD` after a stall, even if its sockets
-    // are already empty.
-    fenced.mark_drained();
-    fenced.record_packet(late + RECOVERY_PERIOD, client);
-    assert!(!fenced.may_send_to(late + RECOVERY_PERIOD, client));
 }
 
-/// Without a lease, another node may take over the shard's clients. A CPU-throttled shard would
-/// notice that too late, so it must not send.
 #[test]
-fn cpu_throttled_shard_sends_nothing_to_clients_after_the_node_lease_expires() {
-    // The kernel's CPU quota period. A 2% quota allows 2 ms per period.
+fn cpu_throttled_shard_without_a_lease_sends_while_its_clients_packets_are_fresh() {
+    // The kernel's CPU quota period.
     const PERIOD: Duration = Duration::from_millis(100);
     let client = SocketAddr::from(([192, 0, 2, 7], 5));
-    let mut now = Instant::now();
-    let mut fenced = Fenced::new(now);
-    for _ in 0..30 {
-        let iteration_start = now;
-        now += PERIOD;
-        fenced.record_delay(
-            now,
-            lateness(iteration_start, Some(Duration::from_millis(20)), now),
-        );
-        fenced.mark_drained();
-        fenced.record_packet(now, client);
-        assert!(!fenced.may_send_to(now, client));
+    let start = Instant::now();
+    let mut fenced = Fenced::new(start);
+    for step in 1..100 {
+        let now = start + step * PERIOD;
+        fenced.record_delay(now, PERIOD);
+        // The client stops after 5 s, and the shard goes on reading its old packets.
+        fenced.record_packet(start + (step - 1).min(50) * PERIOD, client);
+        assert_eq!(fenced.may_send_to(now, client), step <= 80, "{step}");
     }
-    // End the CPU throttling, and check that the shard sends again.
-    now += RECOVERY_PERIOD;
-    fenced.record_packet(now, client);
-    assert!(!fenced.may_send_to(now, client), "not for long enough");
-    now += Duration::from_millis(1);
-    fenced.record_delay(now, Duration::from_millis(1));
-    fenced.record_packet(now, client);
-    assert!(fenced.may_send_to(now, client));
 }
 
 /// A client fails over only after its pings time out, which takes at least 3 s.

@@ -175,15 +175,16 @@ impl Session {
         Flow::Stay
     }
 
-    /// Suspends media if the node's liveness lease has expired and the client has no signal
-    /// connection. Another node may already be serving that client. Media continues if the client
+    /// Suspends media if the node's liveness lease has expired and the client's own signal
+    /// connection has closed. That client is resuming, perhaps on another node. Media continues if it
     /// resumes on this node.
     ///
-    /// A forwarded connection proves nothing: a node that hears no other node does not see it end.
+    /// The loss of a forwarder says nothing about its client, which gets media while its packets arrive.
     pub(super) fn suspend_if_fenced(&mut self) {
         if let Phase::Live(live) = &mut self.phase
             && self.core.lease_expired
-            && (!self.core.connected || self.core.forwarder.is_some())
+            && !self.core.connected
+            && live.socketless.is_none()
         {
             live.set_suspended(&mut self.core, true);
         }

@@ -30,10 +30,7 @@ fn tick(since: Duration, echoed: Option<Duration>) -> Action {
     let mut guard = Guard::new(config(), Lease::new(start), start);
     let voters = BTreeSet::from([leader, NodeId(2), other]);
     // The node starts with a valid lease.
-    guard.tick(
-        &view(start, &liveness, &voters, &world.state),
-        HealthFault::None,
-    );
+    guard.tick(&view(start, &liveness, &voters, &world.state));
     assert!(guard.finish_recovery(&view(start, &liveness, &voters, &world.state)));
     let mut at = start;
     let mut action = Action::None;
@@ -43,10 +40,7 @@ fn tick(since: Duration, echoed: Option<Duration>) -> Action {
         if echoed.is_some_and(|echoed| at + echoed <= now) {
             liveness.record_link_message(leader, BootId(1), Some(at), at);
         }
-        action = guard.tick(
-            &view(at, &liveness, &voters, &world.state),
-            HealthFault::None,
-        );
+        action = guard.tick(&view(at, &liveness, &voters, &world.state));
     }
     action
 }
@@ -78,7 +72,7 @@ fn node_asks_its_clients_to_reconnect_elsewhere_3_seconds_after_its_lease_expire
             liveness.record_reply(node, BootId(1), heard, HealthFault::None, heard);
         }
         let view = view(now, &liveness, &voters, &world.state);
-        match guard.tick(&view, HealthFault::None) {
+        match guard.tick(&view) {
             Action::Read => assert!(guard.finish_recovery(&view)),
             action => return action,
         }
@@ -142,33 +136,54 @@ fn node_declared_lost_starts_renewing_its_lease_once_its_health_checks_pass() {
             }
             liveness
         };
-        let held = liveness(start);
-        guard.tick(
-            &view(start, &held, &voters, &world.state),
-            HealthFault::None,
-        );
+        let mut held = liveness(start);
+        guard.tick(&view(start, &held, &voters, &world.state));
         assert!(guard.finish_recovery(&view(start, &held, &voters, &world.state)));
-        let unhealthy = guard.tick(
-            &view(start, &held, &voters, &world.state),
-            HealthFault::Disk,
-        );
+        held.set_own_fault(HealthFault::Disk);
+        let unhealthy = guard.tick(&view(start, &held, &voters, &world.state));
         assert_eq!(unhealthy, Action::None, "not for long yet");
         world.apply(Command::node_lost(NodeId(2), BootId(1), cause));
-        let lost = guard.tick(
-            &view(start, &held, &voters, &world.state),
-            HealthFault::Disk,
-        );
+        let lost = guard.tick(&view(start, &held, &voters, &world.state));
         assert!(matches!(lost, Action::Expired(_)), "{lost:?}");
         let tick = |guard: &mut Guard, at: Instant| {
-            guard.tick(
-                &view(at, &liveness(at), &voters, &world.state),
-                HealthFault::None,
-            )
+            guard.tick(&view(at, &liveness(at), &voters, &world.state))
         };
         let first = tick(&mut guard, start);
         let later = tick(&mut guard, start + after);
         assert_eq!(later, Action::Read, "{cause:?}");
         let at_once = cause == LossCause::Unreachable;
         assert_eq!(first == Action::Read, at_once, "{cause:?}: {first:?}");
+    }
+}
+
+#[test]
+fn unhealthy_node_gives_up_its_lease_only_if_healthy_nodes_can_take_over() {
+    use HealthFault::{Disk, None};
+    for (others, expires) in [
+        (&[][..], false),
+        (&[Disk, Disk], false),
+        (&[None, Disk], false),
+        (&[None, None], true),
+    ] {
+        let start = Instant::now();
+        let world = World::new();
+        let others = || [1, 3].map(NodeId).into_iter().zip(others);
+        let voters = others().map(|(node, _)| node).chain([NodeId(2)]).collect();
+        let mut guard = Guard::new(config(), Lease::new(start), start);
+        let mut liveness = LivenessTable::default();
+        liveness.set_own_fault(Disk);
+        let mut has_expired = false;
+        for at in (0..300).map(|step| start + step * FAILURE_TIMEOUT / 5) {
+            for (node, fault) in others() {
+                liveness.insert(node, start);
+                liveness.record_reply(node, BootId(1), at, *fault, at);
+            }
+            let view = view(at, &liveness, &voters, &world.state);
+            match guard.tick(&view) {
+                Action::Read => assert!(guard.finish_recovery(&view)),
+                action => has_expired |= action == Action::Expired("unhealthy"),
+            }
+        }
+        assert_eq!(has_expired, expires, "{voters:?}");
     }
 }

@@ -25,7 +25,9 @@ impl From<ExecuteError> for Status {
 pub(super) fn of_proposal(error: &ProposeError) -> Status {
     let code = match error {
         ProposeError::Rejected(rejection) => of_rejection(rejection),
-        ProposeError::NoLeader { .. } | ProposeError::Stopped => Code::Unavailable,
+        ProposeError::Disk(_) | ProposeError::NoLeader { .. } | ProposeError::Stopped => {
+            Code::Unavailable
+        }
         ProposeError::Timeout { .. } => Code::DeadlineExceeded,
         ProposeError::Overloaded => Code::ResourceExhausted,
         ProposeError::TooLarge { .. } => Code::InvalidArgument,

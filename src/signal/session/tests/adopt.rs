@@ -735,23 +735,18 @@ fn takeover_preserves_whether_data_channels_are_prenegotiated() {
 }
 
 #[test]
-fn node_with_an_expired_lease_sends_no_media_to_a_forwarded_client() {
-    let mut world = World::new();
-    let mut forwarded = parameters(true);
-    forwarded.forwarder = Some(NodeId(3));
-    let alice = world.join(claims("alice"), forwarded.clone());
-    for (input, expected) in [
-        (Input::LeaseExpired, true),
-        (Input::LeaseRenewed, false),
-        (Input::LeaseExpired, true),
-    ] {
+fn node_with_an_expired_lease_sends_media_to_a_forwarded_client_until_that_client_closes_its_socket()
+ {
+    for (input, is_suspended) in [(Input::ForwarderLost, false), (Input::SignalClosed, true)] {
+        let mut world = World::new();
+        let mut forwarded = parameters(true);
+        forwarded.forwarder = Some(NodeId(3));
+        let alice = world.join(claims("alice"), forwarded);
+        world.input(alice, Input::LeaseExpired);
+        assert!(suspended(&mut world, alice).is_empty());
         world.input(alice, input);
-        assert_eq!(suspended(&mut world, alice), [expected]);
+        assert_eq!(suspended(&mut world, alice) == [true], is_suspended);
     }
-    world.resume(alice, parameters(true));
-    assert_eq!(suspended(&mut world, alice), [false], "connected directly");
-    world.resume(alice, forwarded);
-    assert_eq!(suspended(&mut world, alice), [true]);
 }
 
 #[test]
