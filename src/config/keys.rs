@@ -378,7 +378,7 @@ const KEYS: &[Key] = &[
         "limit.shard_load_percent",
         "number",
         "85",
-        "A media thread that works this share of the time for two seconds gets no new participants. Other nodes get them, or they get 503. 0: no limit.",
+        "A media thread that works this share of the time gets no new room; its pressure is then 70. Other nodes get the room, or its client gets 503. 0: a lack of CPU time refuses, sheds and moves nothing.",
     ),
     node(
         "limit.subscription_limit_audio",
@@ -714,7 +714,7 @@ const KEYS: &[Key] = &[
         "cluster.node_lost_after",
         "duration",
         "10s",
-        "Time after which a reachable but unhealthy node is declared lost. Causes are a stalled disk or log, sessions that do not connect, or a partition from the leader alone.",
+        "Time after which a reachable but unhealthy node is declared lost. Causes are a stalled or failed disk, a stalled log, or a partition from the leader alone.",
     ),
     cluster(
         "cluster.clock_skew_max",
@@ -809,14 +809,14 @@ const KEYS: &[Key] = &[
     node(
         "rebalance.after",
         "duration",
-        "30s",
-        "How long this node must be overloaded before it asks clients to resume elsewhere.",
+        "3s",
+        "How long this node must be overloaded, while another has room, before it moves rooms there.",
     ),
     node(
         "rebalance.participants_per_second",
         "number",
-        "0",
-        "Clients asked to resume elsewhere per second while this node exceeds its share by 20 % and two participants. Useful with a least-connections load balancer. 0: off.",
+        "10",
+        "Participants that an overloaded node moves per second at most, in whole rooms. A sick node uses `drain.participants_per_second`. 0: neither moves any room.",
     ),
     node(
         "demo.enabled",

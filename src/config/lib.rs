@@ -529,14 +529,14 @@ impl Config {
             limit,
             rebalance_per_second: range(
                 "rebalance.participants_per_second",
-                u64::from(file.rebalance.participants_per_second.unwrap_or(0)),
+                u64::from(file.rebalance.participants_per_second.unwrap_or(10)),
                 0,
                 100_000,
             )? as u32,
             rebalance_after: file
                 .rebalance
                 .after
-                .map_or(Duration::from_secs(30), |period| period.0),
+                .map_or(Duration::from_secs(3), |period| period.0),
             drain_notice: file
                 .drain
                 .notice

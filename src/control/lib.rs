@@ -19,16 +19,15 @@
 //! #     state.apply(&entry).result?;
 //! # }
 //!
-//! let arrival = Arrival { node: NodeId(1), room: &"lobby".into(), resumes: None };
+//! let arrival = Arrival { node: NodeId(1), room: &"lobby".into(), resumes: None, is_leaving: false };
 //! let colocate_up_to = 16;
-//! assert_eq!(candidates(&state, arrival, colocate_up_to, |_| true), [NodeId(2), NodeId(1)]);
-//! assert_eq!(candidates(&state, arrival, colocate_up_to, |_| false), [NodeId(1)]);
+//! assert_eq!(candidates(&state, arrival, colocate_up_to, |_| Some(Default::default())), [NodeId(2), NodeId(1)]);
+//! assert_eq!(candidates(&state, arrival, colocate_up_to, |_| None), [NodeId(1)]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 pub mod audience;
 pub mod autopilot;
-pub mod backlog;
 pub mod backup_region;
 pub mod bootstrap;
 pub mod detours;
@@ -38,11 +37,11 @@ pub mod fixture;
 
 pub mod holders;
 pub mod liveness;
-pub mod load;
 pub mod mirror;
 pub mod nearest;
 pub mod orphans;
 pub mod placement;
+pub mod pressure;
 pub mod rebalance;
 pub mod reconcile;
 pub mod regions;

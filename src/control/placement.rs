@@ -14,6 +14,8 @@ use flotilla_model::room::Room;
 use flotilla_model::routing::weight;
 use thiserror::Error;
 
+use crate::pressure::{Cause, FULL, OVERLOADED, Pressure, SPARE};
+
 /// Number of nodes that a client is offered to before the region counts as full.
 const CANDIDATES_MAX: usize = 8;
 
@@ -26,6 +28,8 @@ pub struct Arrival<'a> {
     pub room: &'a RoomName,
     /// The client's identity if it resumes, or `None` if it joins.
     pub resumes: Option<&'a Identity>,
+    /// Whether this node has asked the room to move ([`crate::rebalance`]).
+    pub is_leaving: bool,
 }
 
 /// What a client asks of a node.
@@ -47,19 +51,52 @@ pub struct Occupancy {
     /// `limit.num_participants`.
     pub sessions_max: usize,
     /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
-    pub is_overloaded: bool,
-    /// Whether the node has reached its rate of new calls ([`crate::backlog`]).
+    pub has_reached_limit: bool,
+    /// Whether the node has reached its rate of new calls ([`crate::pressure::backlog`]).
     pub has_backlog: bool,
-    /// Whether the room has a client on any node.
-    pub is_running: bool,
-    /// Whether the room has viewers. They get the least loaded shard, and not the room's.
-    pub has_audience: bool,
-    /// The load of the room's shard.
-    pub room_shard_percent: u32,
-    /// The load of the least loaded shard.
-    pub least_shard_percent: u32,
-    /// `limit.shard_load_percent`.
-    pub shard_percent_max: u32,
+    /// See [`crate::pressure::Gauge::admission`].
+    pub pressure: Pressure,
+    /// See [`Stage::of`].
+    pub stage: Stage,
+}
+
+/// How far a call has come.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Stage {
+    /// The room has no client on any node.
+    #[default]
+    New,
+    /// Its first participant waits for the second one, such as an agent.
+    Waiting,
+    /// It has at least two participants, or viewers.
+    Running,
+}
+
+impl Stage {
+    /// Returns the stage of the room `name`. Hidden participants, such as recorders, do not make a call.
+    #[must_use]
+    pub fn of(state: &State, name: &RoomName) -> Self {
+        let Some(room) = state
+            .rooms
+            .get(name)
+            .filter(|_| state.has_clients_in_room(name))
+        else {
+            return Self::New;
+        };
+        let mut visible = room
+            .participants
+            .values()
+            .filter(|one| !one.permission.hidden);
+        // Hidden participants must not be a way around the limit either.
+        if room.audience_nodes().is_empty()
+            && room.participants.len() < 4
+            && visible.nth(1).is_none()
+        {
+            Self::Waiting
+        } else {
+            Self::Running
+        }
+    }
 }
 
 /// Why a node accepts no further participant. The client gets the text.
@@ -68,37 +105,34 @@ pub enum Full {
     /// See [`Occupancy::sessions_max`].
     #[error("this node is full")]
     Sessions,
-    /// See [`Occupancy::is_overloaded`]. The text is LiveKit's.
+    /// See [`Occupancy::has_reached_limit`]. The text is LiveKit's.
     #[error("node has exceeded its configured limit")]
-    Overloaded,
-    /// See [`Occupancy::shard_percent_max`].
-    #[error("this node is full: its media thread is above `limit.shard_load_percent`")]
-    Shard,
-    /// See [`Occupancy::has_backlog`].
-    #[error("this node is full: its commits wait longer than `limit.commit_delay`")]
-    Backlog,
+    Limit,
+    /// The pressure is too high, for this cause.
+    #[error("this node is full: {0}")]
+    Pressure(Cause),
 }
 
 /// Returns why a node with this occupancy refuses a client.
 #[must_use]
 pub fn fullness(node: Occupancy, demand: Demand) -> Option<Full> {
-    let load = if node.has_audience {
-        node.least_shard_percent
-    } else {
-        node.room_shard_percent
+    let refuses = match node.stage {
+        Stage::New => node.pressure.percent >= FULL,
+        // A caller without its agent would waste the work that its join has cost.
+        Stage::Waiting => node.pressure.is_sick(),
+        Stage::Running => node.pressure.percent >= OVERLOADED,
     };
     match demand {
         // Native clients try to resume only once, and a replaced session adds no load.
         Demand::Continue => None,
         _ if (1..=node.sessions).contains(&node.sessions_max) => Some(Full::Sessions),
-        // Some SDKs need a full reconnect for a takeover, so the load limits must not refuse it.
+        // Some SDKs need a full reconnect for a takeover, so the load must not refuse it.
         Demand::Rejoin => None,
-        Demand::Join if node.is_overloaded => Some(Full::Overloaded),
-        // A caller without its agent would waste the work that its join has cost.
-        Demand::Join if node.has_backlog && !node.is_running => Some(Full::Backlog),
-        Demand::Join => (1..=load)
-            .contains(&node.shard_percent_max)
-            .then_some(Full::Shard),
+        Demand::Join if node.has_reached_limit => Some(Full::Limit),
+        Demand::Join if refuses => Some(Full::Pressure(node.pressure.cause)),
+        Demand::Join => {
+            (node.has_backlog && node.stage == Stage::New).then_some(Full::Pressure(Cause::Commits))
+        }
     }
 }
 
@@ -111,17 +145,21 @@ pub fn is_small(state: &State, room: &Room, joining: u32, colocate_up_to: u32) -
 }
 
 /// Returns the nodes that should serve a client, best first. The first that accepts it does so.
+///
+/// `pressure_of` is `None` for an unreachable node.
 pub fn candidates(
     state: &State,
     arrival: Arrival<'_>,
     colocate_up_to: u32,
-    is_reachable: impl Fn(NodeId) -> bool,
+    pressure_of: impl Fn(NodeId) -> Option<Pressure>,
 ) -> Vec<NodeId> {
     let room = state.rooms.get(arrival.room);
     let joining = arrival.resumes.is_none();
     let colocates = colocate_up_to > 0
         && room.is_none_or(|room| is_small(state, room, joining.into(), colocate_up_to));
-    if !colocates && !joining {
+    let pressure = |node| pressure_of(node).unwrap_or_default();
+    let is_fit = |node| !(pressure(node).is_sick() || node == arrival.node && arrival.is_leaving);
+    if !colocates && !joining && is_fit(arrival.node) {
         return vec![arrival.node];
     }
     // A client may resume before the log has moved its room to the standby.
@@ -147,15 +185,18 @@ pub fn candidates(
             node.id == arrival.node
         };
         (
+            is_fit(node.id),
             is_first,
             served.len(),
+            // Few classes, so that nodes with slightly different figures still agree.
+            [SPARE, FULL].map(|level| pressure(node.id).percent < level),
             standby == Some(node.id),
             weight(arrival.room.as_str(), node.id),
         )
     };
     let mut nodes: Vec<_> = (state.nodes.values())
         .filter(|node| node.state == NodeState::Serving)
-        .filter(|node| node.id == arrival.node || is_reachable(node.id))
+        .filter(|node| node.id == arrival.node || pressure_of(node.id).is_some())
         .collect();
     nodes.sort_by_cached_key(|node| Reverse(rank(node)));
     let ids = nodes.iter().map(|node| node.id);
@@ -200,75 +241,104 @@ mod tests {
                 node: NodeId(id),
                 room: &room,
                 resumes: resumes.as_ref(),
+                is_leaving: false,
             };
-            candidates(state, arrival, up_to, |_| true)[0].0
+            candidates(state, arrival, up_to, |_| Some(Pressure::default()))[0].0
         })
     }
 
     #[test]
-    fn each_limit_refuses_joins_and_none_refuses_a_resume() {
+    fn new_rooms_are_refused_first_and_resumes_never() {
         let below = Occupancy {
             sessions: 9,
             sessions_max: 10,
-            room_shard_percent: 89,
-            shard_percent_max: 90,
             ..Occupancy::default()
         };
-        let with = |change: fn(&mut Occupancy)| {
-            let mut node = below;
-            change(&mut node);
-            node
+        let at = |percent, cause| Occupancy {
+            pressure: Pressure::new(percent, cause),
+            ..below
         };
-        let busy = with(|node| node.room_shard_percent = 90);
-        let audience = Occupancy {
-            has_audience: true,
-            ..busy
-        };
-        for (node, join, rejoin) in [
-            (below, None, None),
-            (with(|node| node.sessions_max = 0), None, None),
-            (with(|node| node.shard_percent_max = 0), None, None),
-            (
-                with(|node| node.sessions = 10),
-                Some(Full::Sessions),
-                Some(Full::Sessions),
-            ),
-            (
-                with(|node| node.is_overloaded = true),
-                Some(Full::Overloaded),
-                None,
-            ),
-            (busy, Some(Full::Shard), None),
-            (audience, None, None),
+        // Whether a new, a waiting and a running room refuse a join, and whether any refuses a full reconnect.
+        for (node, joins, rejoin) in [
+            (at(69, Cause::Media), [false; 3], false),
+            (at(70, Cause::Media), [true, false, false], false),
+            (at(90, Cause::Memory), [true, false, true], false),
+            (at(100, Cause::Media), [true, false, true], false),
+            (at(100, Cause::Disk), [true; 3], false),
             (
                 Occupancy {
                     has_backlog: true,
-                    ..audience
+                    ..below
                 },
-                Some(Full::Backlog),
-                None,
+                [true, false, false],
+                false,
             ),
             (
                 Occupancy {
-                    has_backlog: true,
-                    is_running: true,
-                    ..audience
+                    has_reached_limit: true,
+                    ..below
                 },
-                None,
-                None,
+                [true; 3],
+                false,
             ),
             (
                 Occupancy {
-                    least_shard_percent: 90,
-                    ..audience
+                    sessions: 10,
+                    ..below
                 },
-                Some(Full::Shard),
-                None,
+                [true; 3],
+                true,
+            ),
+            (
+                Occupancy {
+                    sessions_max: 0,
+                    ..below
+                },
+                [false; 3],
+                false,
             ),
         ] {
-            let answers =
-                [Demand::Join, Demand::Rejoin, Demand::Continue].map(|one| fullness(node, one));
-            assert_eq!(answers, [join, rejoin, None], "{node:?}");
+            for (stage, join) in [Stage::New, Stage::Waiting, Stage::Running]
+                .into_iter()
+                .zip(joins)
+            {
+                let refuses = |demand| fullness(Occupancy { stage, ..node }, demand).is_some();
+                let answers = [Demand::Join, Demand::Rejoin, Demand::Continue].map(refuses);
+                assert_eq!(answers, [join, rejoin, false], "{node:?}, {stage:?}");
+            }
+        }
+        let stages =
+            [&[][..], &[1], &[1, 2]].map(|homes| Stage::of(&region(homes), &"room".into()));
+        assert_eq!(stages, [Stage::New, Stage::Waiting, Stage::Running]);
+    }
+
+    #[test]
+    fn resume_stays_on_a_full_home_and_leaves_a_sick_one_for_a_node_with_room() {
+        let state = region(&[1, 1]);
+        for (home, others, is_leaving, up_to, expected) in [
+            (Cause::Media, Cause::Media, false, 16, 1),
+            (Cause::Media, Cause::Media, true, 16, 4),
+            (Cause::Media, Cause::Media, true, 0, 4),
+            (Cause::Disk, Cause::Media, false, 16, 4),
+            (Cause::Disk, Cause::Media, false, 0, 4),
+            (Cause::Disk, Cause::Disk, false, 16, 1),
+        ] {
+            let pressure_of = |node: NodeId| match node.0 {
+                1 => Some(Pressure::new(100, home)),
+                4 if others == Cause::Media => Some(Pressure::new(10, others)),
+                _ => Some(Pressure::new(100, others)),
+            };
+            let (room, identity) = ("room".into(), "p0".into());
+            let arrival = Arrival {
+                node: NodeId(1),
+                room: &room,
+                resumes: Some(&identity),
+                is_leaving,
+            };
+            assert_eq!(
+                candidates(&state, arrival, up_to, pressure_of)[0],
+                NodeId(expected)
+            );
         }
     }
 

@@ -1,34 +1,28 @@
-//! Balances participants across the nodes of a region.
+//! Moves whole rooms from an overloaded or sick node to nodes with room.
 //!
-//! A node that stays well above the average load asks some clients to resume. A least-connections
-//! load balancer then routes them to less loaded nodes. This node keeps serving each client until
-//! another node takes over. `node/control/rebalance.rs` calls [`Plan`] to pick the clients.
+//! The node asks a room's clients to resume, and passes their resumes on ([`crate::placement`]). It serves each
+//! client until another node has taken over. `node/control/rebalance.rs` calls [`Plan`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
 use flotilla_model::cluster::NodeState;
+use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
-use tracing::warn;
 
-use crate::placement::is_small;
+use crate::pressure::{OVERLOADED, Pressure, SPARE};
 
-/// Interval at which this node compares its participant count with the region's average.
+/// Interval between two calls of [`Plan::pick`].
 pub const STEP: Duration = Duration::from_secs(1);
-/// Timeout for a requested move. If the client is still on this node afterwards, the move counts as
-/// failed.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum interval between move requests to one client. Rebalancing also pauses this long if the
-/// load balancer routes most clients back to this node.
-const RETRY_INTERVAL: Duration = Duration::from_secs(600);
-/// Fraction by which a node's participant count may exceed the average without rebalancing. An
-/// excess of `TOLERANCE_MIN` participants is always tolerated.
-const TOLERANCE: f64 = 0.2;
-const TOLERANCE_MIN: f64 = 2.0;
-/// Number of participants that are moved first, as a trial. Rebalancing then waits to see whether
-/// the load balancer sent them to other nodes.
-const TRIALS: u32 = 8;
+/// How long a node must be sick while another is not. A fault of all nodes is known to all by then.
+const SICK_FOR: Duration = Duration::from_secs(1);
+/// How long this node passes on the resumes of a room that it has asked to move.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a room that has moved here, or was asked in vain, is not moved for load.
+const SETTLE: Duration = Duration::from_secs(600);
+/// One step moves at most one of this many rooms for load, so that the pressures can follow.
+const ROOMS_PER_MOVE: usize = 20;
 
 /// A participant selected to move to another node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,251 +35,253 @@ pub struct SelectedParticipant {
     pub sid: ParticipantSid,
 }
 
-/// Schedules the participant moves that rebalance this node.
+/// Why rooms should leave this node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reason {
+    /// A media thread is overloaded.
+    Load,
+    /// The node is sick.
+    Sickness,
+}
+
+/// The settings of a [`Plan`].
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Pace {
+    /// `rebalance.participants_per_second`. With 0, no room moves.
+    pub per_second: u32,
+    /// `rebalance.after`.
+    pub after: Duration,
+    /// `drain.participants_per_second`, which applies to a sick node.
+    pub drain_per_second: u32,
+}
+
+/// Schedules the moves of this node's rooms.
+#[derive(Debug)]
 pub struct Plan {
     node: NodeId,
-    /// The value of `room.colocate_up_to`. The participants of such a room stay together.
-    pub colocate_up_to: u32,
-    /// Maximum moves per second. 0 disables rebalancing.
-    per_second: u32,
-    /// How long the node must be overloaded before moves start.
-    after: Duration,
-    uneven_since: Option<Instant>,
-    /// Time of the last move request to each participant.
-    requested: BTreeMap<ParticipantSid, Instant>,
-    /// Requested moves whose outcome is not known yet.
-    moving: BTreeMap<SelectedParticipant, Instant>,
-    moved: u32,
-    stayed: u32,
-    /// Whether at least half of the clients in the last trial reached another node. The load
-    /// balancer may route a moved client back here.
-    trials_succeeded: bool,
-    paused_until: Option<Instant>,
+    pace: Pace,
+    /// Since when rooms should leave and another node could take them.
+    since: Option<(Reason, Instant)>,
+    /// Participants that the last steps have moved beyond the rate, because rooms move as a whole.
+    debt: usize,
+    requested: BTreeMap<RoomName, Instant>,
+    /// The rooms that have come from a serving node.
+    arrived: BTreeMap<RoomName, Instant>,
+}
+
+/// Returns the serving peers of `node` that can take rooms for this `reason`. `pressure_of` is `None` for an unreachable node.
+pub fn targets(
+    state: &State,
+    node: NodeId,
+    reason: Reason,
+    pressure_of: impl Fn(NodeId) -> Option<Pressure>,
+) -> impl Iterator<Item = NodeId> {
+    let has_room = move |pressure: Pressure| match reason {
+        Reason::Load => pressure.percent < SPARE,
+        Reason::Sickness => pressure.percent < OVERLOADED && !pressure.cause.is_fault(),
+    };
+    let serving = state
+        .nodes
+        .values()
+        .filter(|one| one.state == NodeState::Serving);
+    serving
+        .map(|one| one.id)
+        .filter(move |id| *id != node && pressure_of(*id).is_some_and(has_room))
 }
 
 impl Plan {
-    /// Creates a rebalancer that moves up to `per_second` participants per second, once this node
-    /// has been overloaded for `after`.
+    /// Creates a plan for `node`.
     #[must_use]
-    pub fn new(node: NodeId, per_second: u32, after: Duration) -> Self {
+    pub const fn new(node: NodeId, pace: Pace) -> Self {
         Self {
             node,
-            colocate_up_to: 0,
-            per_second,
-            after,
-            uneven_since: None,
+            pace,
+            since: None,
+            debt: 0,
             requested: BTreeMap::new(),
-            moving: BTreeMap::new(),
-            moved: 0,
-            stayed: 0,
-            trials_succeeded: false,
-            paused_until: None,
+            arrived: BTreeMap::new(),
         }
     }
 
-    /// Returns the participants to move now. Call it about once per second.
-    pub fn pick(&mut self, now: Instant, state: &State) -> Vec<SelectedParticipant> {
-        if self.per_second == 0 {
-            return Vec::new();
+    /// Notes the rooms that a change has moved here. Those of a failed node may move again, so that it gets load back.
+    pub fn handle_change(&mut self, now: Instant, before: &State, after: &State, events: &[Event]) {
+        for event in events {
+            if let Event::Room {
+                room,
+                change: RoomEvent::ParticipantMoved { participant, .. },
+                ..
+            } = event
+                && participant.home == self.node
+                && let Some(former) = before
+                    .rooms
+                    .get(room)
+                    .and_then(|room| room.participants.with_sid(&participant.sid))
+                && former.home != self.node
+                && !former.presence.awaits_client
+                && after
+                    .node(former.home)
+                    .is_some_and(|home| home.state == NodeState::Serving)
+            {
+                self.arrived.insert(room.clone(), now);
+            }
         }
-        self.record_outcomes(now, state);
-        // Once started, rebalancing continues until the load is down to the average.
-        let has_begun = |since: Instant| now.saturating_duration_since(since) >= self.after;
-        let Some(surplus) = self.surplus(state, self.uneven_since.is_some_and(has_begun)) else {
-            self.uneven_since = None;
-            return Vec::new();
-        };
-        let since = *self.uneven_since.get_or_insert(now);
-        let is_paused = self.paused_until.is_some_and(|until| now < until);
-        if is_paused || !has_begun(since) {
-            return Vec::new();
-        }
-        let mut wanted = surplus.saturating_sub(self.moving.len());
-        wanted = wanted.min(self.per_second as usize);
-        if !self.trials_succeeded {
-            let tried = (self.moved + self.stayed) as usize + self.moving.len();
-            wanted = wanted.min((TRIALS as usize).saturating_sub(tried));
-        }
-        let rooms = state.rooms_at(self.node);
-        let rooms = rooms.filter(|room| !is_small(state, room, 0, self.colocate_up_to));
-        let served = rooms.flat_map(|room| {
-            let here = room.participants.at(self.node);
-            here.map(|participant| (&room.name, participant))
-        });
-        let chosen: Vec<SelectedParticipant> = served
-            .filter(|(_, participant)| !self.requested.contains_key(&participant.sid))
-            .take(wanted)
-            .map(|(room, participant)| SelectedParticipant {
-                room: room.clone(),
-                identity: participant.identity.clone(),
-                sid: participant.sid.clone(),
-            })
-            .collect();
-        for one in &chosen {
-            self.requested.insert(one.sid.clone(), now);
-            self.moving.insert(one.clone(), now);
-        }
-        chosen
     }
 
-    /// Counts which requested moves succeeded. Pauses rebalancing if the load balancer routed most
-    /// clients back to this node.
-    fn record_outcomes(&mut self, now: Instant, state: &State) {
+    /// Whether this node has just asked the clients of `room` to move.
+    #[must_use]
+    pub fn is_leaving(&self, now: Instant, room: &RoomName) -> bool {
         self.requested
-            .retain(|_, at| now.saturating_duration_since(*at) < RETRY_INTERVAL);
-        let node = self.node;
-        let mut moved = 0;
-        let mut stayed = 0;
-        self.moving.retain(|one, at| {
-            let room = state.rooms.get(&one.room);
-            let present = room.and_then(|room| room.participants.get(&one.identity));
-            let is_here = present.is_some_and(|p| p.sid == one.sid && p.home == node);
-            let is_over = now.saturating_duration_since(*at) >= MOVE_TIMEOUT;
-            moved += u32::from(!is_here);
-            stayed += u32::from(is_here && is_over);
-            is_here && !is_over
-        });
-        self.moved += moved;
-        self.stayed += stayed;
-        if self.moved + self.stayed < TRIALS {
-            return;
-        }
-        self.trials_succeeded = self.stayed <= self.moved;
-        if !self.trials_succeeded {
-            warn!(
-                moved = self.moved,
-                stayed = self.stayed,
-                "rebalancing paused: the load balancer does not route resuming clients to \
-                 nodes with fewer connections"
-            );
-            self.paused_until = Some(now + RETRY_INTERVAL);
-        }
-        self.moved = 0;
-        self.stayed = 0;
+            .get(room)
+            .is_some_and(|at| now < *at + MOVE_TIMEOUT)
     }
 
-    /// Returns how many more participants this node serves than the average node of its region.
-    /// Returns `None` if the excess is within the tolerance.
-    fn surplus(&self, state: &State, has_begun: bool) -> Option<usize> {
-        let own = state.nodes.get(&self.node)?;
-        let nodes: BTreeSet<NodeId> = state
-            .nodes
-            .values()
-            .filter(|node| node.state == NodeState::Serving && node.region == own.region)
-            .map(|node| node.id)
-            .collect();
-        if nodes.len() < 2 || !nodes.contains(&self.node) {
-            return None;
+    /// Whether a sick node should also move its viewers and forwarded connections now.
+    #[must_use]
+    pub fn is_draining(&self, now: Instant) -> bool {
+        self.since
+            .is_some_and(|(reason, since)| reason == Reason::Sickness && now >= since + SICK_FOR)
+    }
+
+    /// Returns the participants to move now. `rooms` should leave for `reason`, in that order.
+    pub fn pick(
+        &mut self,
+        now: Instant,
+        state: &State,
+        (reason, rooms): (Reason, &[RoomName]),
+        pressure_of: impl Fn(NodeId) -> Option<Pressure>,
+    ) -> Vec<SelectedParticipant> {
+        self.requested.retain(|_, at| now < *at + SETTLE);
+        self.arrived.retain(|_, at| now < *at + SETTLE);
+        if self.pace.per_second == 0
+            || reason == Reason::Load && rooms.is_empty()
+            || targets(state, self.node, reason, pressure_of)
+                .next()
+                .is_none()
+        {
+            self.since = None;
+            return Vec::new();
         }
-        let all: u64 = nodes
-            .iter()
-            .map(|node| u64::from(state.participants_at(*node)))
-            .sum();
-        let here = u64::from(state.participants_at(self.node));
-        let share = all as f64 / nodes.len() as f64;
-        let most = if has_begun {
-            share.ceil()
-        } else {
-            (share * (1.0 + TOLERANCE)).max(share + TOLERANCE_MIN)
+        self.since.take_if(|(known, _)| *known != reason);
+        let (_, since) = *self.since.get_or_insert((reason, now));
+        let (after, per_second, mut rooms_left) = match reason {
+            Reason::Load => (
+                self.pace.after,
+                self.pace.per_second,
+                1 + state.rooms_at(self.node).count() / ROOMS_PER_MOVE,
+            ),
+            Reason::Sickness => (SICK_FOR, self.pace.drain_per_second, usize::MAX),
         };
-        (here as f64 > most).then(|| (here as f64 - share.ceil()) as usize)
+        let mut chosen = Vec::new();
+        for name in rooms.iter().filter(|_| now >= since + after) {
+            if rooms_left == 0 || self.debt + chosen.len() >= per_second as usize {
+                break;
+            }
+            let stays = match reason {
+                Reason::Load => {
+                    self.requested.contains_key(name) || self.arrived.contains_key(name)
+                }
+                Reason::Sickness => self.is_leaving(now, name),
+            };
+            let room = state
+                .rooms
+                .get(name)
+                .filter(|room| !stays && room.homes.contains_key(&self.node));
+            if let Some(room) = room {
+                rooms_left -= 1;
+                self.requested.insert(name.clone(), now);
+                chosen.extend(
+                    room.participants
+                        .at(self.node)
+                        .map(|one| SelectedParticipant {
+                            room: name.clone(),
+                            identity: one.identity.clone(),
+                            sid: one.sid.clone(),
+                        }),
+                );
+            }
+        }
+        self.debt = (self.debt + chosen.len()).saturating_sub(per_second as usize);
+        chosen
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_model::command::{Command, Rehome};
+    use flotilla_model::cluster::LossCause;
+    use flotilla_model::command::Command;
+    use flotilla_model::fixture;
+    use flotilla_model::id::BootId;
 
     use super::*;
     use crate::fixture::World;
+    use crate::pressure::Cause;
 
-    const AFTER: Duration = Duration::from_secs(30);
+    const PACE: Pace = Pace {
+        per_second: 10,
+        after: Duration::from_secs(3),
+        drain_per_second: 50,
+    };
 
-    /// Returns a state with `count` participants on node 1 and none on node 2.
-    fn loaded_node(count: u32) -> World {
+    /// Runs a plan for ten seconds. Returns the second of each move.
+    fn moves(plan: &mut Plan, state: &State, reason: Reason, peer: Option<Pressure>) -> Vec<u32> {
+        let start = Instant::now();
+        let rooms: Vec<_> = state.rooms.keys().cloned().collect();
+        let mut step = |second| {
+            plan.pick(start + second * STEP, state, (reason, &rooms), |_| peer)
+                .len()
+        };
+        (0..10)
+            .flat_map(|second| vec![second; step(second)])
+            .collect()
+    }
+
+    #[test]
+    fn whole_rooms_move_once_and_only_to_a_node_with_room() {
         let mut world = World::new();
-        for number in 1..count {
-            world.join(&format!("p{number}"));
+        world.join("b");
+        world.apply(fixture::join("s", "c", 1));
+        for (reason, peer, expected) in [
+            (Reason::Load, Some((54, Cause::Media)), &[3, 3, 4][..]),
+            (Reason::Load, Some((55, Cause::Media)), &[]),
+            (Reason::Load, None, &[]),
+            (Reason::Sickness, Some((80, Cause::Media)), &[1, 1, 1]),
+            (Reason::Sickness, Some((100, Cause::Disk)), &[]),
+            (Reason::Sickness, Some((70, Cause::Disk)), &[]),
+        ] {
+            let peer = peer.map(|(percent, cause)| Pressure::new(percent, cause));
+            let mut plan = Plan::new(NodeId(1), PACE);
+            assert_eq!(
+                moves(&mut plan, &world.state, reason, peer),
+                expected,
+                "{reason:?}, {peer:?}"
+            );
+            assert_eq!(
+                plan.is_leaving(Instant::now(), &"r".into()),
+                !expected.is_empty()
+            );
         }
-        world
-    }
-
-    fn apply_moves(world: &mut World, chosen: &[SelectedParticipant]) {
-        let moves = chosen.iter().map(|one| {
-            let participant = &world.state.rooms[&one.room].participants[&one.identity];
-            Rehome {
-                room: one.room.clone(),
-                identity: one.identity.clone(),
-                sid: one.sid.clone(),
-                epoch: participant.epoch,
-                home: NodeId(2),
-            }
-        });
-        let moves = moves.collect();
-        world.apply(Command::Rehome { moves });
     }
 
     #[test]
-    fn rebalancing_moves_half_of_the_participants_to_an_empty_second_node() {
-        let mut world = loaded_node(40);
-        let mut plan = Plan::new(NodeId(1), 6, AFTER);
-        let mut idle = Plan::new(NodeId(2), 6, AFTER);
-        let start = Instant::now();
-        let mut moved = 0;
-        for second in 0..120 {
-            let now = start + STEP * second;
-            let chosen = plan.pick(now, &world.state);
-            assert_eq!(idle.pick(now, &world.state), []);
-            assert!(chosen.is_empty() || now - start >= AFTER);
-            assert!(chosen.len() <= 6);
-            moved += chosen.len();
-            if !chosen.is_empty() {
-                apply_moves(&mut world, &chosen);
-            }
+    fn room_moves_back_after_a_takeover_but_not_after_a_move() {
+        for is_takeover in [false, true] {
+            let mut world = World::new();
+            let before = world.state.clone();
+            let events = if is_takeover {
+                world.apply(Command::node_lost(NodeId(1), BootId(1), LossCause::Crashed))
+            } else {
+                world.rehome(2)
+            };
+            let mut plan = Plan::new(NodeId(2), PACE);
+            plan.handle_change(Instant::now(), &before, &world.state, &events);
+            world.apply(Command::PutNode(fixture::node(3)));
+            let moves = moves(
+                &mut plan,
+                &world.state,
+                Reason::Load,
+                Some(Pressure::default()),
+            );
+            assert_eq!(moves.len(), usize::from(is_takeover));
         }
-        assert_eq!(moved, 20);
-    }
-
-    #[test]
-    fn rebalancing_ignores_an_imbalance_within_the_tolerance() {
-        let mut world = loaded_node(20);
-        let chosen: Vec<_> =
-            Plan::new(NodeId(1), 9, Duration::ZERO).pick(Instant::now(), &world.state);
-        apply_moves(&mut world, &chosen);
-        let mut plan = Plan::new(NodeId(1), 100, Duration::ZERO);
-        assert_eq!(plan.pick(Instant::now(), &world.state), [], "12 and 8");
-    }
-
-    #[test]
-    fn rebalancing_backs_off_when_clients_asked_to_move_remain_on_the_overloaded_node() {
-        let world = loaded_node(100);
-        let mut plan = Plan::new(NodeId(1), 5, Duration::ZERO);
-        let start = Instant::now();
-        let mut requested = Vec::new();
-        for second in 0..300 {
-            requested.extend(plan.pick(start + STEP * second, &world.state));
-        }
-        let all: BTreeSet<_> = requested.iter().collect();
-        assert_eq!((all.len(), requested.len()), (8, 8));
-        assert!(
-            !plan
-                .pick(start + RETRY_INTERVAL * 2, &world.state)
-                .is_empty()
-        );
-    }
-
-    #[test]
-    fn rebalancing_moves_no_participant_when_disabled_or_the_only_other_node_is_draining() {
-        let mut world = loaded_node(100);
-        let now = Instant::now();
-        let mut off = Plan::new(NodeId(1), 0, Duration::ZERO);
-        assert_eq!(off.pick(now, &world.state), []);
-        let mut plan = Plan::new(NodeId(1), 5, Duration::ZERO);
-        assert_eq!(plan.pick(now, &world.state).len(), 5);
-        world.apply(Command::SetNodeState {
-            node: NodeId(2),
-            state: NodeState::Draining,
-        });
-        assert_eq!(plan.pick(now + STEP, &world.state), []);
     }
 }

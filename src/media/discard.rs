@@ -48,11 +48,13 @@ pub enum Discard {
     Probe,
     /// Transport-cc feedback about packets that were never sent, or with impossible arrival times.
     ImpossibleFeedback,
+    /// RTP of a room that an overloaded shard has paused.
+    Paused,
 }
 
 impl Discard {
     /// All reasons, in discriminant order.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Truncated,
         Self::Malformed,
         Self::UnknownProtocol,
@@ -73,6 +75,7 @@ impl Discard {
         Self::LimitReached,
         Self::Probe,
         Self::ImpossibleFeedback,
+        Self::Paused,
     ];
 
     /// Returns the reason's stable metric label.
@@ -99,6 +102,7 @@ impl Discard {
             Self::LimitReached => "limit_reached",
             Self::Probe => "probe",
             Self::ImpossibleFeedback => "impossible_feedback",
+            Self::Paused => "paused",
         }
     }
 }

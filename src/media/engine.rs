@@ -72,6 +72,11 @@ const EVENTS_MAX: usize = 1 << 16;
 /// be forged, so a shard sends at most 50 a second.
 const STUN_ANSWER_INTERVAL: Duration = Duration::from_millis(20);
 
+/// What a DTLS datagram costs, in RTP packets.
+const DTLS_COST: u32 = 4;
+/// A paused peer still has one of this many packets decrypted, so that its rollover counters stay right.
+const PAUSED_SAMPLING: u32 = 61;
+
 /// Configuration of an [`Engine`].
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
@@ -365,6 +370,29 @@ impl Engine {
         self.peers.get(&peer)?.transport.destination()
     }
 
+    /// Returns the cost of a peer's RTP and DTLS datagrams since the last call, in RTP packets.
+    pub fn take_received(&mut self, peer: PeerId) -> u32 {
+        let peer = self.peers.get_mut(&peer);
+        peer.map_or(0, |peer| std::mem::take(&mut peer.received))
+    }
+
+    /// Sets whether a peer's RTP is discarded before decryption. Its connection and data channels go on.
+    pub fn set_paused(&mut self, peer: PeerId, is_paused: bool) {
+        if let Some(peer) = self.peers.get_mut(&peer) {
+            peer.is_paused = is_paused;
+        }
+    }
+
+    /// See [`Router::set_lowest_layers`].
+    pub const fn set_lowest_layers(&mut self, is_on: bool) {
+        self.router.set_lowest_layers(is_on);
+    }
+
+    /// See [`Router::probes`].
+    pub fn probes(&self) -> impl Iterator<Item = (NodeId, u64, u64)> {
+        self.router.probes()
+    }
+
     /// See [`Router::take_samples`].
     pub fn take_samples(&mut self, now: Instant) -> Vec<(Hop, HopSample)> {
         self.router.take_samples(now)
@@ -507,6 +535,12 @@ impl Engine {
     fn handle_rtp(&mut self, now: Instant, from: Path, bytes: &mut [u8]) -> Result<(), Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
+        let is_sampled = peer.received.is_multiple_of(PAUSED_SAMPLING);
+        peer.received = peer.received.saturating_add(1);
+        let is_paused = peer.is_paused;
+        if is_paused && !is_sampled {
+            return Err(Discard::Paused);
+        }
         let cost = rate::cost(1, self.config.packets_per_second);
         if peer.media.try_take(now, cost).is_err() {
             return Err(Discard::LimitReached);
@@ -515,6 +549,9 @@ impl Engine {
         let len = receiver.unprotect_rtp(bytes)?;
         if receiver.take_roc_changed() {
             self.checkpoint_soon(now, id);
+        }
+        if is_paused {
+            return Err(Discard::Paused);
         }
         let mut wire = PeerWire::new(&mut self.peers, &mut self.recorders, &mut self.transmits);
         let _ = self
@@ -601,6 +638,7 @@ impl Engine {
     fn handle_dtls(&mut self, now: Instant, from: Path, bytes: &[u8]) -> Result<(), Discard> {
         let id = self.addresses.get(from).ok_or(Discard::UnknownPeer)?;
         let peer = self.peers.get_mut(&id).ok_or(Discard::UnknownPeer)?;
+        peer.received = peer.received.saturating_add(DTLS_COST);
         if peer.suspended {
             return Err(Discard::NotConnected);
         }

@@ -12,5 +12,6 @@ pub mod fec;
 pub mod keys;
 pub mod link;
 pub mod message;
+pub mod probes;
 pub mod proxy;
 pub mod transit;

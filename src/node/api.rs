@@ -104,8 +104,6 @@ pub struct Shared {
     pub metrics: Arc<Metrics>,
     /// Whether the process accepts new participants; see [`Shared::is_open`].
     pub open: Arc<AtomicBool>,
-    /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
-    pub overloaded: Arc<AtomicBool>,
     /// When a health check last found that this node replicates the log.
     pub confirmation: health::Confirmation,
 }

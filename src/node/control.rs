@@ -31,9 +31,8 @@ pub mod detector;
 pub mod detours;
 pub mod drain;
 pub mod fence;
-
-pub mod health;
 pub mod orphans;
+pub mod pressure;
 pub mod rebalance;
 pub mod regions;
 pub mod register;
@@ -99,6 +98,7 @@ impl Follower {
                         }
                         let before = &change.before;
                         self.takeover.history.decided(before, &state, &change.events);
+                        self.sessions.rebalance().handle_change(Instant::now(), before, &state, &change.events);
                         self.count_closed_rooms(&change);
                         if change.events.iter().any(Event::is_node_event) {
                             self.link(&state);

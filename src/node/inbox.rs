@@ -142,6 +142,7 @@ pub enum Message {
 pub struct Inbox {
     queue: mpsc::Sender<Message>,
     overrun: Arc<AtomicBool>,
+    has_socket: Arc<AtomicBool>,
 }
 
 /// The receiving half of a session's inbox.
@@ -160,6 +161,7 @@ impl Inbox {
         let inbox = Self {
             queue: sender,
             overrun: overrun.clone(),
+            has_socket: Arc::default(),
         };
         let receiver = InboxReceiver {
             queue: receiver,
@@ -185,6 +187,17 @@ impl Inbox {
     /// Queues reliable data. Drops it and returns false if the queue is three quarters full.
     pub fn pass(&self, message: Message) -> bool {
         self.queue.capacity() > RESERVED && self.queue.try_send(message).is_ok()
+    }
+
+    /// Whether the session's client has an open WebSocket.
+    #[must_use]
+    pub fn has_socket(&self) -> bool {
+        self.has_socket.load(Ordering::Relaxed)
+    }
+
+    /// Sets what [`Self::has_socket`] returns.
+    pub fn set_has_socket(&self, has_socket: bool) {
+        self.has_socket.store(has_socket, Ordering::Relaxed);
     }
 
     /// Returns whether both belong to the same session.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::table::Finding;
+use flotilla_control::pressure::Pressure;
 use flotilla_media::backlog::Share;
 use flotilla_model::cluster::Formats;
 use flotilla_model::id::{BootId, NodeId};
@@ -438,6 +439,21 @@ impl Mesh {
             peer.refusals > 0 && peer.reached < peer.refused_at
                 || last.elapsed() > UNREACHABLE_AFTER.max(self.shared.failure_timeout)
         })
+    }
+
+    /// Returns the pressure that this node or a peer in its region last reported.
+    #[must_use]
+    pub fn reported_pressure(&self, node: NodeId) -> Option<Pressure> {
+        if node == self.shared.own.node {
+            return Some(self.liveness().own_condition().1);
+        }
+        self.liveness().of(node)?.pressure
+    }
+
+    /// Returns a node's pressure, or `None` if it is unreachable. A node that reports none counts as idle.
+    #[must_use]
+    pub fn pressure_of(&self, node: NodeId) -> Option<Pressure> {
+        (!self.is_unreachable(node)).then(|| self.reported_pressure(node).unwrap_or_default())
     }
 
     /// Returns this node's id.

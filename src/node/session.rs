@@ -6,7 +6,9 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
-use flotilla_control::backlog::Backlog;
+use flotilla_control::pressure::Gauge;
+use flotilla_control::pressure::backlog::Backlog;
+use flotilla_control::rebalance::Plan;
 use flotilla_model::command::Command;
 use flotilla_model::id::UnixMillis;
 use flotilla_raft::Group;
@@ -64,6 +66,9 @@ pub struct Sessions {
     api_budget: Mutex<WriteBudget>,
     /// Each session records its proposal here, and each join reads it.
     backlog: Mutex<Backlog>,
+    /// The control tasks update these two, and each join or resume reads them.
+    gauge: Mutex<Gauge>,
+    rebalance: Mutex<Plan>,
 }
 
 /// A join that the cluster has accepted, before the client's WebSocket upgrade.
@@ -81,6 +86,7 @@ impl Sessions {
         hub: Hub,
         shards: Arc<Shards>,
         (takeover, audience): (Arc<Takeover>, Audience),
+        (gauge, rebalance): (Gauge, Plan),
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         let remote = Remote::new(group.clone(), hub.mesh().clone());
@@ -97,6 +103,8 @@ impl Sessions {
             metrics,
             writes,
             backlog: Mutex::new(Backlog::new(Instant::now(), writes.commit_delay)),
+            gauge: Mutex::new(gauge),
+            rebalance: Mutex::new(rebalance),
             api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
         })
     }
@@ -162,6 +170,16 @@ impl Sessions {
 
     pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn gauge(&self) -> MutexGuard<'_, Gauge> {
+        self.gauge.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn rebalance(&self) -> MutexGuard<'_, Plan> {
+        self.rebalance
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts a command against the server API's write rate limit. Returns false if the limit is

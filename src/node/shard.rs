@@ -13,7 +13,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -48,6 +48,7 @@ pub mod connection;
 mod connections;
 mod fenced;
 mod handoff;
+pub mod load;
 mod pace;
 pub mod paths;
 mod receive;
@@ -63,7 +64,8 @@ use connection::Connection;
 use connections::Connections;
 use fenced::{Fenced, STALL_THRESHOLD, lateness};
 use handoff::Handoff;
-use pace::{LoadMeter, ReadPause};
+use load::{Load, SharedLoad};
+use pace::ReadPause;
 use reports::Reports;
 use samples::{Change, Departure, Report};
 
@@ -152,7 +154,7 @@ pub struct ShardHandle {
     commands: mpsc::Sender<ShardCommand>,
     datagrams: mpsc::Sender<(ConnectionId, Vec<u8>)>,
     waker: Waker,
-    load_percent: Arc<AtomicU32>,
+    load: Arc<SharedLoad>,
     /// Index of the shard on this node.
     pub index: usize,
     /// The address of the node's UDP port.
@@ -160,10 +162,10 @@ pub struct ShardHandle {
 }
 
 impl ShardHandle {
-    /// Returns the share of the last two seconds in which the thread did not wait.
+    /// Returns the shard's load.
     #[must_use]
-    pub fn load_percent(&self) -> u32 {
-        self.load_percent.load(Ordering::Relaxed)
+    pub fn load(&self) -> &SharedLoad {
+        &self.load
     }
 
     /// Queues a command, waiting for capacity. Commands to a stopped shard are dropped.
@@ -247,13 +249,14 @@ impl Shards {
     }
 
     /// Starts a thread for each shard of `port`. A busy thread reads at most once per `read_interval`.
+    /// `busy_max` is `limit.shard_load_percent`.
     ///
     /// # Errors
     /// Returns the OS error if a thread cannot be started.
     pub fn start(
         port: SharedPort,
         engine: &EngineConfig,
-        read_interval: Duration,
+        (read_interval, busy_max): (Duration, u32),
         lease: &Lease,
         metrics: &Arc<Metrics>,
         statistics: &mpsc::Sender<Report>,
@@ -278,11 +281,11 @@ impl Shards {
             let (datagrams, datagrams_out) = mpsc::channel(TURN_DATAGRAMS_MAX);
             let connections =
                 Connections::new((config.node, index), datagrams_out, metrics.clone())?;
-            let load_percent = Arc::<AtomicU32>::default();
+            let load = Arc::<SharedLoad>::default();
             let shard = Shard {
                 index,
                 pause: ReadPause::new(read_interval, Instant::now()),
-                load: LoadMeter::new(load_percent.clone(), Instant::now()),
+                load: Load::new(Instant::now(), busy_max, load.clone()),
                 reports: sockets.reports.map(Reports::new),
                 socket: sockets.main,
                 extra_sockets: sockets.secondary,
@@ -320,7 +323,7 @@ impl Shards {
                 commands,
                 datagrams,
                 waker: sockets.waker,
-                load_percent,
+                load,
                 index,
                 address: port.address,
             });
@@ -351,6 +354,15 @@ impl Shards {
         let load = |index: &usize| (Arc::strong_count(&self.loads[*index]), *index == own);
         let least = (0..self.handles.len()).min_by_key(load);
         self.assign(room, least.map(|index| index as u16))
+    }
+
+    /// Returns the number of sessions, including those that are joining.
+    #[must_use]
+    pub fn session_count(&self) -> usize {
+        self.loads
+            .iter()
+            .map(|load| Arc::strong_count(load) - 1)
+            .sum()
     }
 
     /// Returns the state of the relay links to the region's other nodes.
@@ -386,12 +398,19 @@ impl Shards {
     }
 }
 
+/// A session whose peer connections are on this shard.
+struct Attached {
+    room: RoomName,
+    sid: ParticipantSid,
+    inbox: Inbox,
+}
+
 struct Shard {
     index: usize,
     socket: Socket,
     reports: Option<Reports>,
     pause: ReadPause,
-    load: LoadMeter,
+    load: Load,
     /// Sockets for the host's additional addresses.
     extra_sockets: Vec<Socket>,
     handoff: Handoff,
@@ -400,7 +419,7 @@ struct Shard {
     connections: Connections,
     commands: mpsc::Receiver<ShardCommand>,
     events: mpsc::Sender<ShardEvent>,
-    sessions: HashMap<SessionKey, (ParticipantSid, Inbox)>,
+    sessions: HashMap<SessionKey, Attached>,
     recorders: HashMap<PeerId, recorders::PacketQueue>,
     config: EngineConfig,
     metrics: Arc<Metrics>,
@@ -465,7 +484,7 @@ impl Shard {
     /// whose packet caused the failure.
     fn restarted(&mut self, cause: Option<SessionKey>) {
         self.connections.close_all();
-        for (session, (_, inbox)) in self.sessions.drain() {
+        for (session, Attached { inbox, .. }) in self.sessions.drain() {
             let is_cause = cause == Some(session);
             inbox.deliver(Message::EngineLost { is_cause });
         }
@@ -502,7 +521,9 @@ impl Shard {
                 self.record_lateness(late);
             }
             self.check_lease(now, late);
-            if !self.handle_commands(now, engine) {
+            if !self.load.meter.take_command_turn(now) {
+                self.socket.wake_self();
+            } else if !self.handle_commands(now, engine) {
                 return Ok(());
             }
             let count = self.receive_datagrams(now, engine)?;
@@ -512,7 +533,7 @@ impl Shard {
             let read_at = self.pause.next_read(now, count, || engine.has_relays());
             let until = read_at.min(self.poll_at.unwrap_or(read_at));
             let done = Instant::now();
-            self.load.record(now, done);
+            self.record_load(now, done, count, engine);
             if count > 0 {
                 self.latency.record(done - now);
             }
@@ -549,7 +570,8 @@ impl Shard {
                     }
                 }
                 Ok(ShardCommand::Attach(session, subject, inbox)) => {
-                    self.sessions.insert(session, (subject.sid.clone(), inbox));
+                    let (room, sid) = (subject.room.clone(), subject.sid.clone());
+                    self.sessions.insert(session, Attached { room, sid, inbox });
                     self.report(Change::Began(session, subject));
                 }
                 Ok(ShardCommand::Connection(connection)) => self.connections.add(now, connection),
@@ -564,7 +586,10 @@ impl Shard {
                     self.detach(now, engine, session, departure)
                 }
                 Ok(ShardCommand::Suspend(inbox)) => {
-                    let session = self.sessions.iter().find(|(_, one)| one.1.is_same(&inbox));
+                    let session = self
+                        .sessions
+                        .iter()
+                        .find(|(_, one)| one.inbox.is_same(&inbox));
                     let suspended = true;
                     for peer in session.into_iter().flat_map(|(key, _)| key.peers()) {
                         engine.handle_command(now, Command::SetSuspended { peer, suspended });
@@ -596,7 +621,7 @@ impl Shard {
                 Ok(ShardCommand::Inspect(answer)) => {
                     self.count_kernel_drops();
                     let paths = engine.paths().filter_map(|(peer, path)| {
-                        let (sid, _) = self.sessions.get(&SessionKey::of(peer))?;
+                        let Attached { sid, .. } = self.sessions.get(&SessionKey::of(peer))?;
                         Some((sid.clone(), path))
                     });
                     let stats = engine.stats(now);
@@ -647,7 +672,7 @@ impl Shard {
                     credit,
                     urgency,
                 } => {
-                    if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
+                    if let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer)) {
                         // Later checkpoints replace this one, but do not repeat its descriptions.
                         let may_be_lost = snapshot.descriptions.is_none();
                         let message = Message::Checkpoint {
@@ -670,7 +695,8 @@ impl Shard {
                     unreplicated,
                     share,
                 } => {
-                    let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) else {
+                    let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer))
+                    else {
                         continue;
                     };
                     let message = Message::Sent {
@@ -706,7 +732,7 @@ impl Shard {
         }
         if self.logs_at.take_if(|at| *at <= Instant::now()).is_some() {
             for (peer, update) in self.logs.drain(..) {
-                if let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) {
+                if let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer)) {
                     inbox.deliver(Message::Log(peers::target(peer), update));
                 }
             }
@@ -717,7 +743,7 @@ impl Shard {
         let Some((peer, event)) = peers::event(event) else {
             return;
         };
-        let Some((_, inbox)) = self.sessions.get(&SessionKey::of(peer)) else {
+        let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer)) else {
             return;
         };
         inbox.deliver(Message::Media(event));

@@ -283,6 +283,16 @@ pub struct Metrics {
     pub connections_forwarded: IntCounter,
     /// Load of the busiest media thread, in percent.
     pub shard_load: IntGauge,
+    /// The node's pressure, in percent.
+    pub pressure: IntGauge,
+    /// The pressure that each cause alone would give.
+    pub pressure_by_cause: Gauges,
+    /// Rooms whose media an overloaded shard discards.
+    pub rooms_paused: IntGauge,
+    /// Rooms that were asked to move, for load or sickness.
+    pub rooms_moved: IntCounter,
+    /// RTP packets that an overloaded shard discarded for their age.
+    pub datagrams_late: IntCounter,
     /// Signal connections closed because the client did not read.
     pub slow_sockets: IntCounter,
     /// Updates of receive logs that were confirmed without a live peer.
@@ -482,6 +492,27 @@ impl Metrics {
             shard_load: make.gauge(
                 "flotilla_shard_load_percent",
                 "Share of the time in which the busiest media thread works",
+            )?,
+            pressure: make.gauge(
+                "flotilla_pressure_percent",
+                "How full or sick this node is; it takes no new room from 70",
+            )?,
+            pressure_by_cause: make.gauges(
+                "flotilla_pressure_by_cause_percent",
+                "The pressure that each cause alone would give",
+                &["cause"],
+            )?,
+            rooms_paused: make.gauge(
+                "flotilla_rooms_paused",
+                "Rooms whose media an overloaded media thread discards",
+            )?,
+            rooms_moved: make.counter(
+                "flotilla_rooms_moved_total",
+                "Rooms that this node asked to move, because it was overloaded or sick",
+            )?,
+            datagrams_late: make.counter(
+                "flotilla_datagrams_late_total",
+                "RTP packets that an overloaded media thread discarded for their age",
             )?,
             upgrades_refused: make.counters(
                 "flotilla_upgrades_refused_total",

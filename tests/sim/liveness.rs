@@ -10,6 +10,8 @@ use flotilla_control::liveness::detector::{FailureDetector, RECHECK_DELAY, Step,
 use flotilla_control::liveness::fence::{Action, Guard, Recovery, recovery};
 use flotilla_control::liveness::table::{HealthFault, IndirectPing, is_idle};
 use flotilla_control::orphans::Orphan;
+use flotilla_control::pressure::{Cause, OVERLOADED, Pressure};
+use flotilla_control::rebalance::Reason;
 use flotilla_model::State;
 use flotilla_model::cluster::{LivenessEpoch, LossCause};
 use flotilla_model::command::Command;
@@ -678,7 +680,17 @@ impl World {
         let state = Arc::clone(self.node(id).replica.state());
         let process = self.process(id);
         let mut asked = 0;
-        for chosen in process.rebalance.pick(now, &state) {
+        // The simulator has no CPU, so three participants overload a node.
+        let pressure_of = |node| Pressure::new(30 * state.participants_at(node), Cause::Media);
+        let rooms = state
+            .rooms_at(NodeId(id))
+            .filter(|_| pressure_of(NodeId(id)).percent >= OVERLOADED);
+        let rooms: Vec<_> = rooms.map(|room| room.name.clone()).collect();
+        let need = (Reason::Load, &rooms[..]);
+        for chosen in process
+            .rebalance
+            .pick(now, &state, need, |node| Some(pressure_of(node)))
+        {
             let session = process
                 .rooms
                 .find(&chosen.room, &chosen.identity, Some(&chosen.sid));

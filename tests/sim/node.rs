@@ -446,7 +446,14 @@ impl Process {
             reads: BTreeMap::new(),
             orphans: Orphans::new(node, orphaned),
             drain: drain::Plan::new(node, 20, Duration::from_millis(500)),
-            rebalance: rebalance::Plan::new(node, 2, Duration::from_secs(10)),
+            rebalance: rebalance::Plan::new(
+                node,
+                rebalance::Pace {
+                    per_second: 2,
+                    after: Duration::from_secs(10),
+                    drain_per_second: 2,
+                },
+            ),
             ticks: 0,
             numbers: 0,
             expiring: false,

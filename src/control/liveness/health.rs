@@ -1,6 +1,6 @@
 //! Detects faults of a running node: a stalled or failed disk, or a stalled log.
 //!
-//! `node/control/health.rs` feeds samples to [`HealthCheck`] and reports the result in ping replies. If
+//! `node/control/pressure.rs` feeds samples to [`HealthCheck`] and reports the result in ping replies. If
 //! a fault persists, the leader moves this node's participants to other nodes.
 
 use std::time::{Duration, Instant};

@@ -21,6 +21,7 @@ use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};
 
 use super::delay::Delays;
+use crate::pressure::Pressure;
 
 /// A fault of a node that still responds to pings.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -91,6 +92,8 @@ pub struct Liveness {
     pub refused_at: Option<Instant>,
     /// The health fault that the node reports, and when it was first reported.
     pub health_fault: Option<(HealthFault, Instant)>,
+    /// The pressure in the node's last ping reply. Version 0.1.0 reports none.
+    pub pressure: Option<Pressure>,
 }
 
 impl Liveness {
@@ -112,6 +115,7 @@ impl Liveness {
             refusals: 0,
             refused_at: None,
             health_fault: None,
+            pressure: None,
         }
     }
 
@@ -199,6 +203,8 @@ pub struct LivenessTable {
     delays: Delays,
     is_idle: bool,
     own_fault: HealthFault,
+    /// The pressure that this node reports.
+    pub own_pressure: Pressure,
 }
 
 impl LivenessTable {
@@ -428,6 +434,13 @@ impl LivenessTable {
                 _ => (health_fault, now),
             }),
         };
+    }
+
+    /// Records the pressure in a node's ping reply.
+    pub fn record_pressure(&mut self, node: NodeId, pressure: Option<Pressure>) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.pressure = pressure;
+        }
     }
 
     /// Records that `node` received this node's reply to a ping. `sent` is the reply's send time,

@@ -124,6 +124,10 @@ pub(crate) struct Peer {
     pub(crate) withheld: Option<Withheld>,
     /// Whether sending is suspended because another node may have taken over the client.
     pub(crate) suspended: bool,
+    /// Whether the client's RTP is discarded, because the shard is overloaded.
+    pub(crate) is_paused: bool,
+    /// See [`super::Engine::take_received`].
+    pub(crate) received: u32,
     /// Bitmask of the payload types that carry video to this peer.
     pub(crate) video_types: u128,
 
@@ -179,6 +183,8 @@ impl Peer {
             is_restored,
             withheld: None,
             suspended: false,
+            is_paused: false,
+            received: 0,
             video_types: 0,
 
             described: SdpState::default(),
@@ -232,6 +238,8 @@ impl Peer {
             is_restored: true,
             withheld: None,
             suspended: false,
+            is_paused: false,
+            received: 0,
             video_types: 0,
 
             described,

@@ -530,6 +530,34 @@ fn subscriber_gets_no_rtp_or_rtcp_while_the_server_suspends_its_peer_connection(
 }
 
 #[test]
+fn paused_publisher_is_counted_but_not_forwarded() {
+    let mut world = World::new(1);
+    let alice = publisher(&mut world, 0);
+    let bob = world.client(0, PeerRole::Single);
+    world.subscribe(bob, "TR_AM");
+    world.offer(bob, captures::PY_V1_JOIN);
+    world.run(CONNECT_TIME);
+    for (is_paused, packets) in [(false, 0..20), (true, 20..40), (false, 40..60)] {
+        let before = world.engines[0]
+            .stats(world.now)
+            .router
+            .traffic
+            .sent_packets;
+        world.engines[0].take_received(peer(alice));
+        world.engines[0].set_paused(peer(alice), is_paused);
+        play(&mut world, alice, packets);
+        let sent = world.engines[0]
+            .stats(world.now)
+            .router
+            .traffic
+            .sent_packets
+            - before;
+        assert_eq!(sent == 0, is_paused, "{sent} packets");
+        assert!(world.engines[0].take_received(peer(alice)) >= 20);
+    }
+}
+
+#[test]
 fn closed_peer_connections_leave_no_state_in_the_engine() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);

@@ -30,6 +30,7 @@ use crate::receive::demux::Section;
 use crate::relay::keys::RelaySecrets;
 use crate::relay::link::{Link, Local};
 use crate::relay::message::write_proxied;
+use crate::relay::probes::LinkProbes;
 use crate::relay::proxy::ProxyHeader;
 use crate::relay::transit::{TransitHeader, TransitKey};
 use crate::rtp::twcc::Arrivals;
@@ -129,6 +130,8 @@ pub struct Router {
     /// Accumulated traffic counters of tracks that have been removed.
     removed_traffic: Traffic,
     samples: samples::Samples,
+    has_lowest_layers: bool,
+    link_probes: LinkProbes,
 }
 
 impl Router {
@@ -159,7 +162,24 @@ impl Router {
             discards: DiscardCounts::default(),
             removed_traffic: Traffic::default(),
             samples: samples::Samples::default(),
+            has_lowest_layers: false,
+            link_probes: LinkProbes::default(),
         }
+    }
+
+    /// Sets whether all subscribers but recorders get the lowest spatial layer, from the next allocation on.
+    pub const fn set_lowest_layers(&mut self, is_on: bool) {
+        self.has_lowest_layers = is_on;
+    }
+
+    /// Returns each probed link's node, its answered probes, and its runs of unanswered ones.
+    pub fn probes(&self) -> impl Iterator<Item = (NodeId, u64, u64)> {
+        let links = self
+            .link_probes
+            .nodes()
+            .iter()
+            .filter_map(|node| self.links.get(node));
+        links.map(|link| (link.remote.node, link.probes.answered, link.probes.gaps))
     }
 
     /// Replaces the SDP media sections on which a client publishes. SSRCs learned from packets are
@@ -714,7 +734,7 @@ impl Router {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let is_idle = self.tracks.is_empty() && self.peers.values().all(Peer::is_idle);
-        if is_idle && !self.timers.is_urgent() {
+        if is_idle && !self.timers.is_urgent() && self.link_probes.nodes().is_empty() {
             // An idle router wakes only to ping its relay links. Pings are sent on a tick, so never
             // wake before the next tick.
             let links = self.links.values().filter(|link| !link.is_removed);

@@ -129,6 +129,8 @@ pub struct Cold {
     pub has_resumed: bool,
     /// Whether the first allocated layer was that of the previous home.
     pub has_restored_layer: bool,
+    /// Whether an overloaded shard limits it to the lowest spatial layer.
+    pub has_lowest_layer: bool,
     /// Whether another track began this RTP stream.
     follows_other_track: bool,
     /// Whether a key frame was requested for the time at which the client connects.
@@ -219,6 +221,7 @@ impl Subscription {
                 losses: Default::default(),
                 has_resumed: false,
                 has_restored_layer: false,
+                has_lowest_layer: false,
                 follows_other_track: false,
                 has_prefetched: false,
                 repeats: 0,

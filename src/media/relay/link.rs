@@ -11,6 +11,7 @@ use crate::discard::Discard;
 use crate::relay::fec::{LossMeter, Protection};
 use crate::relay::keys::{self, DirectionKey, HEAD_LEN, LinkEnd, ReplayWindow, TAG_LEN};
 use crate::relay::message;
+use crate::relay::probes::ProbeCounts;
 use crate::relay::transit::Detour;
 use crate::wire::Wire;
 
@@ -78,6 +79,8 @@ pub struct Link {
     pub packets_received: u64,
     /// The loss of incoming packets.
     pub loss: LossMeter,
+    /// The loss in both directions together.
+    pub probes: ProbeCounts,
     /// The redundancy of outgoing media.
     pub protection: Protection,
     /// The smoothed difference between the RTTs of consecutive pings.
@@ -120,6 +123,7 @@ impl Link {
             packets_sent: 0,
             packets_received: 0,
             loss: LossMeter::default(),
+            probes: ProbeCounts::default(),
             protection: Protection::default(),
             jitter: None,
             latest_rtt: None,
@@ -246,6 +250,12 @@ impl Link {
         self.next_ping
     }
 
+    /// Whether the next ping is due, and the last one has no answer.
+    #[must_use]
+    pub fn has_lost_ping(&self, now: Instant) -> bool {
+        now >= self.next_ping && self.ping.is_some()
+    }
+
     /// Sends a ping if one is due. Lost pings are not retransmitted.
     pub fn ping<W: Wire>(&mut self, now: Instant, wire: &mut W) {
         if now < self.next_ping || self.is_removed {
@@ -260,6 +270,7 @@ impl Link {
 
     /// Updates the RTT if the pong matches the outstanding ping.
     pub fn pong(&mut self, now: Instant, number: u64) {
+        self.probes.handle_pong(number);
         if let Some((_, sent)) = self.ping.take_if(|(expected, _)| *expected == number) {
             self.last_pong = Some(now);
             let sample = now.saturating_duration_since(sent);

@@ -8,6 +8,8 @@ use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::any;
+use flotilla_control::pressure::Cause;
+use flotilla_control::rebalance::{Reason, targets};
 use flotilla_model::cluster::NodeState;
 use flotilla_raft::Group;
 use tokio::sync::watch;
@@ -156,12 +158,21 @@ pub(super) async fn was_removed(group: &Group) -> bool {
 async fn obstacle(shared: &Shared) -> Option<&'static str> {
     let state = shared.group.state();
     let own = state.nodes.get(&shared.node).map(|own| own.state);
+    let pressure_of = |node| shared.mesh.pressure_of(node);
+    // A node whose UDP port is blocked still passes clients on. If all nodes are sick, all stay ready.
+    let is_sick = pressure_of(shared.node)
+        .is_some_and(|own| own.is_sick() && own.cause != Cause::UdpPort)
+        && targets(&state, shared.node, Reason::Sickness, pressure_of)
+            .next()
+            .is_some();
     Some(if !shared.open.load(Ordering::Relaxed) {
         "this node is stopping"
     } else if own == Some(NodeState::Draining) {
         "this node is draining; `flotilla node resume` ends that"
     } else if own.is_some_and(NodeState::is_lost) {
         "the other nodes have declared this node lost"
+    } else if is_sick {
+        "this node is sick; see `flotilla cluster status`"
     } else if state.regions.is_closed() {
         "this region is out of service; see `flotilla admin regions`"
     } else if let Some(reason) = shared.confirmation.obstacle(&shared.group).await {

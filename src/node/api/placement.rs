@@ -3,7 +3,6 @@
 //! The decision logic is in [`flotilla_control::placement`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
@@ -12,7 +11,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
-use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, candidates, fullness};
+use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, Stage, candidates, fullness};
 use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
 use tracing::{debug, info};
@@ -78,7 +77,25 @@ impl Shared {
             Demand::Join
         };
         let state = self.group.state();
-        let loads = shards.handles().iter().map(|shard| shard.load_percent());
+        // Viewers get the least loaded shard, and not the room's.
+        let shard_percent = if state
+            .rooms
+            .get(&room)
+            .is_some_and(|one| !one.audience_nodes().is_empty())
+        {
+            shards
+                .handles()
+                .iter()
+                .map(|shard| shard.load().percent())
+                .min()
+                .unwrap_or(0)
+        } else {
+            shards.of_room(&room).load().percent()
+        };
+        let gauge = self.sessions.gauge();
+        let has_reached_limit = gauge.has_reached_limit();
+        let pressure = gauge.admission(shards.session_count(), shard_percent);
+        drop(gauge);
         let occupancy = Occupancy {
             // Counting visits every room.
             sessions: if self.config.participants_max > 0 && demand != Demand::Continue {
@@ -87,16 +104,10 @@ impl Shared {
                 0
             },
             sessions_max: self.config.participants_max as usize,
-            is_overloaded: self.overloaded.load(Ordering::Relaxed),
+            has_reached_limit,
             has_backlog: self.sessions.backlog().is_overloaded(Instant::now()),
-            is_running: state.has_clients_in_room(&room),
-            has_audience: state
-                .rooms
-                .get(&room)
-                .is_some_and(|one| !one.audience_nodes().is_empty()),
-            room_shard_percent: shards.of_room(&room).load_percent(),
-            least_shard_percent: loads.min().unwrap_or(0),
-            shard_percent_max: self.config.limit.shard_load_percent,
+            pressure,
+            stage: Stage::of(&state, &room),
         };
         fullness(occupancy, demand)
     }
@@ -124,6 +135,9 @@ impl Shared {
         self.confirm_room(connect).await;
         let mut required_home = self.sessions.await_standby(connect).await;
         let fullness = self.fullness(connect);
+        let room = rtc::room_of(connect);
+        let is_resume = connect.parameters.reconnect.is_some();
+        let is_leaving = is_resume && self.sessions.rebalance().is_leaving(Instant::now(), &room);
         // Only the node with the session can take a reattached socket.
         let is_last_hop = |forwarded: &Forwarded| {
             !self.is_from_other_region(request) || forwarded.digest(&request.headers) > Some(0)
@@ -133,23 +147,27 @@ impl Shared {
             let can_serve = self.is_open()
                 && shards.lease().holds(Instant::now())
                 && !shards.relay_health().is_isolated();
+            let reattaches = Forwarded.digest(&request.headers) > Some(0);
             return match fullness {
+                _ if is_leaving && !reattaches => {
+                    Some(text(DECLINED.as_u16(), "the room leaves this node"))
+                }
                 Some(full) => Some(text(DECLINED.as_u16(), full.to_string())),
                 None if can_serve => None,
                 None => Some(text(DECLINED.as_u16(), "this node is out of service")),
             };
         }
-        if connect.parameters.reconnect.is_some() {
+        if is_resume {
             self.await_return().await;
             // A node that has just returned may have learnt of a takeover meanwhile.
             required_home = required_home.and_then(|_| self.sessions.serving_home(connect));
         }
-        let room = rtc::room_of(connect);
         let identity = Identity::from(connect.claims.identity());
         let arrival = Arrival {
             node: self.node,
             room: &room,
             resumes: connect.parameters.reconnect.as_ref().map(|_| &identity),
+            is_leaving,
         };
         if arrival.resumes.is_none() && !self.is_open() {
             return None;
@@ -158,9 +176,9 @@ impl Shared {
         let colocates =
             connect.claims.viewer.is_none() && !request.uri.path().ends_with("/validate");
         let up_to = self.config.services.colocate_up_to * u32::from(colocates);
-        let is_reachable = |node| !self.mesh.is_unreachable(node);
-        let mut nodes = candidates(&self.group.state(), arrival, up_to, is_reachable);
-        if let Some(home) = required_home {
+        let pressure_of = |node| self.mesh.pressure_of(node);
+        let mut nodes = candidates(&self.group.state(), arrival, up_to, pressure_of);
+        if let Some(home) = required_home.filter(|home| !is_leaving || *home != self.node) {
             nodes.retain(|node| *node != home);
             nodes.insert(0, home);
         }

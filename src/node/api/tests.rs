@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_control::pressure::Gauge;
+use flotilla_control::rebalance::Plan;
 use flotilla_model::command::Command;
 use flotilla_model::fixture::join_of;
 use flotilla_model::id::{BootId, NodeId};
@@ -54,6 +56,10 @@ fn sessions(node: NodeId, port: &Port) -> Arc<Sessions> {
         hub,
         Arc::new(shards),
         (takeover, audience),
+        (
+            Gauge::new(std::time::Instant::now(), Default::default()),
+            Plan::new(NodeId(1), Default::default()),
+        ),
         metrics,
     )
 }

@@ -1,35 +1,77 @@
-//! Asks clients of an overloaded node to resume on other nodes.
+//! Moves the rooms of an overloaded or sick node, and the leadership of a sick one.
 //!
 //! The decision logic is in [`flotilla_control::rebalance`].
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
-use flotilla_control::rebalance::{Plan, STEP};
-use flotilla_raft::Group;
+use flotilla_control::pressure::Cause;
+use flotilla_control::rebalance::{Reason, STEP, targets};
+use flotilla_model::id::RoomName;
 use flotilla_raft::interval::aligned_interval;
+use tokio::task::JoinSet;
 use tracing::info;
 
-use crate::hub::Hub;
 use crate::inbox::Message;
+use crate::session::Sessions;
+use crate::shard::load::LoadReport;
 
-/// Asks clients to resume elsewhere while this node is overloaded. Runs until the task is dropped.
-pub async fn watch(mut plan: Plan, group: Group, hub: Hub) {
+/// Runs until the task is dropped. `drain_others` moves viewers and forwarded connections.
+pub async fn watch(node: Arc<Sessions>, drain_others: impl Fn()) {
+    let id = node.config.node;
+    let pressure_of = |peer| node.hub.mesh().pressure_of(peer);
+    let of_shards = |rooms: fn(&LoadReport) -> &[RoomName]| {
+        let shards = node.shards.handles().iter();
+        Vec::from_iter(shards.flat_map(|shard| rooms(&shard.load().report()).to_vec()))
+    };
+    let mut transfer = JoinSet::new();
     let mut step = aligned_interval(STEP);
     loop {
-        step.tick().await;
-        let chosen = plan.pick(Instant::now(), &group.state());
-        let mut count = 0;
-        for one in chosen {
-            if let Some(session) = hub.find(&one.room, &one.identity, Some(&one.sid)) {
+        // The planned time keeps the steps whole seconds apart.
+        let now = step.tick().await.into_std().max(Instant::now() - STEP / 2);
+        let state = node.group.state();
+        let own = pressure_of(id).unwrap_or_default();
+        // Such a node still serves clients on TCP, and reaches the other nodes.
+        let lacks_udp = own.cause == Cause::UdpPort;
+        let (reason, rooms) = if !own.is_sick() {
+            (Reason::Load, of_shards(|report| &report.rooms_to_move))
+        } else if lacks_udp {
+            (Reason::Sickness, of_shards(|report| &report.silent_rooms))
+        } else {
+            (
+                Reason::Sickness,
+                state.rooms_at(id).map(|room| room.name.clone()).collect(),
+            )
+        };
+        let chosen = node
+            .rebalance()
+            .pick(now, &state, (reason, &rooms), pressure_of);
+        for one in &chosen {
+            if let Some(session) = node.hub.find(&one.room, &one.identity, Some(&one.sid)) {
                 session.deliver(Message::Drain);
-                count += 1;
             }
         }
-        if count > 0 {
-            info!(
-                count,
-                "this node serves more than its share: clients are asked to resume elsewhere"
-            );
+        for room in BTreeSet::from_iter(chosen.iter().map(|one| &one.room)) {
+            node.metrics.rooms_moved.inc();
+            info!(%room, cause = own.cause.name(), "a room is asked to move to another node");
+        }
+        if lacks_udp || !node.rebalance().is_draining(now) {
+            continue;
+        }
+        drain_others();
+        while transfer.try_join_next().is_some() {}
+        let (leader, voters) = node.group.voters();
+        if leader == Some(id)
+            && transfer.is_empty()
+            && let Some(successor) =
+                targets(&state, id, reason, pressure_of).find(|peer| voters.contains(peer))
+        {
+            let group = node.group.clone();
+            transfer.spawn(async move {
+                let outcome = group.transfer_leader(successor).await;
+                info!(%successor, ?outcome, "this sick node has handed over its leadership");
+            });
         }
     }
 }

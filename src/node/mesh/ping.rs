@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use flotilla_control::liveness::table::{
     Finding, HealthFault, IndirectPing, Liveness, LivenessTable, has_turn,
 };
+use flotilla_control::pressure::{Cause, Pressure};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Lane, wall};
@@ -62,15 +63,18 @@ impl SharedLiveness {
         lock(&self.table).of(node).copied()
     }
 
-    /// Returns the health fault that this node reports in its ping replies.
+    /// Returns the health fault and the pressure that this node reports in its ping replies.
     #[must_use]
-    pub fn own_fault(&self) -> HealthFault {
-        lock(&self.table).own_fault()
+    pub fn own_condition(&self) -> (HealthFault, Pressure) {
+        let table = lock(&self.table);
+        (table.own_fault(), table.own_pressure)
     }
 
-    /// Sets the health fault to report.
-    pub fn set_own_fault(&self, fault: HealthFault) {
-        lock(&self.table).set_own_fault(fault);
+    /// Sets what this node reports.
+    pub fn set_own_condition(&self, fault: HealthFault, pressure: Pressure) {
+        let mut table = lock(&self.table);
+        table.set_own_fault(fault);
+        table.own_pressure = pressure;
     }
 
     /// Records a tick of a timer with period `expected`. A late tick means that this process
@@ -220,7 +224,7 @@ impl Responder {
             liveness.answered.notify_one();
             return None;
         }
-        let own_fault = self.mesh.liveness().own_fault();
+        let (own_fault, pressure) = self.mesh.liveness().own_condition();
         let mut table = lock(&liveness.table);
         let now = Instant::now();
         table.record_ping(node, boot, now);
@@ -234,6 +238,8 @@ impl Responder {
             node: own.node.0,
             boot: own.boot.0,
             health_fault: proto::HealthFault::from(own_fault).into(),
+            pressure: Some(pressure.percent),
+            pressure_cause: pressure.cause as u32,
             own_token: (request.has_turn && grace.is_none()).then(|| token(self.started)),
             grace_ms: grace.and_then(|length| length.as_millis().try_into().ok()),
         })
@@ -369,6 +375,14 @@ impl PingTask {
         let boot = BootId(reply.boot);
         self.liveness.update(self.node, |table, now| {
             table.record_reply(self.node, boot, sent, reply.health_fault().into(), now);
+            let cause = Cause::ALL
+                .get(reply.pressure_cause as usize)
+                .copied()
+                .unwrap_or_default();
+            table.record_pressure(
+                self.node,
+                reply.pressure.map(|percent| Pressure::new(percent, cause)),
+            );
             if let Some(length) = reply.grace_ms {
                 table.begin_grace(self.node, sent, Duration::from_millis(length.into()));
             }

@@ -455,7 +455,10 @@ async fn node_detects_the_process_exit_of_another_node_within_400_ms() {
     assert_eq!(peer().boot, Some(BootId(200)));
     assert!(!peer().is_gone(Instant::now()));
     assert_eq!(peer().health_fault, None);
-    other.mesh.liveness().set_own_fault(HealthFault::Disk);
+    other
+        .mesh
+        .liveness()
+        .set_own_condition(HealthFault::Disk, Default::default());
     eventually("the health fault is reported", || {
         peer()
             .health_fault

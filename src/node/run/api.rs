@@ -64,7 +64,6 @@ impl Api<'_> {
             unread_memory: Budget::new(config.limit.max_unread_memory),
             metrics: metrics.clone(),
             open: self.region.open.clone(),
-            overloaded: self.region.overloaded.clone(),
             confirmation: Default::default(),
         });
         let router = api::router(shared);

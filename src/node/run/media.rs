@@ -88,7 +88,7 @@ impl Media {
         let (shards, events) = Shards::start(
             port,
             &engine,
-            start.config.read_interval,
+            (config.read_interval, config.limit.shard_load_percent),
             &lease,
             &start.metrics,
             &statistics,

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use flotilla_config::Config;
 use flotilla_control::backup_region::unknown_names;
-use flotilla_control::load::LoadLimiter;
+use flotilla_control::pressure::{Gauge, Limits};
+use flotilla_control::rebalance::{Pace, Plan};
 use flotilla_media::path::PathKind;
 use flotilla_media::stats::TrackSource;
 use flotilla_model::cluster::{Node as NodeRecord, NodeState, ShardAddresses};
@@ -27,9 +28,8 @@ use super::{ClientRuntime, Media, Member, Start, Tasks, halted};
 use crate::api::webhooks;
 use crate::budget::{WriteRate, WriteRates};
 use crate::control::fence::{Fence, FenceConfig};
-use crate::control::health;
 use crate::control::regions::RegionLeader;
-use crate::control::{Follower, detector, detours, drain, orphans, rebalance, register};
+use crate::control::{Follower, detector, detours, drain, orphans, pressure, rebalance, register};
 use crate::mesh::{FORMATS, Mesh, REMOTE_FAILURE_TIMEOUT};
 use crate::proposal::new_request;
 use crate::regions::Remote;
@@ -47,8 +47,6 @@ pub(super) struct Region {
     pub(super) sessions: Arc<Sessions>,
     /// Whether the node accepts new participants. Cleared at shutdown.
     pub(super) open: Arc<AtomicBool>,
-    /// Whether `limit.num_tracks` or `limit.bytes_per_sec` is reached.
-    pub(super) overloaded: Arc<AtomicBool>,
 }
 
 impl Region {
@@ -69,6 +67,7 @@ impl Region {
             member.hub.clone(),
             shards.clone(),
             (member.takeover.clone(), member.audience.clone()),
+            pressure_control(start),
             metrics.clone(),
         );
         let per_second = config.services.audience_deliveries_per_second;
@@ -97,12 +96,8 @@ impl Region {
             shards.clone(),
             metrics.clone(),
         ));
-        let overloaded = Arc::new(AtomicBool::new(false));
-        let tracks_max = config.limit.num_tracks;
-        let rate_max = config.limit.bytes_per_sec;
-        if tracks_max > 0 || rate_max > 0 {
-            let limiter = LoadLimiter::new(tracks_max, rate_max);
-            tasks.spawn(watch_load(limiter, shards.clone(), overloaded.clone()));
+        if config.limit.num_tracks > 0 || config.limit.bytes_per_sec > 0 {
+            tasks.spawn(watch_traffic(sessions.clone()));
         }
 
         let record = record(start, member, &shards);
@@ -121,14 +116,10 @@ impl Region {
             let group = group.clone();
             async move { Err(halted(&group.stopped().await)) }
         });
-        let health_check = health::watch(group.clone(), member.mesh.liveness().clone());
-        tasks.spawn(infallible(health_check));
+        let data_dir = config.data_dir.as_path().into();
+        tasks.spawn(infallible(pressure::watch(sessions.clone(), data_dir)));
         let open = Arc::new(AtomicBool::new(true));
-        let region = Self {
-            sessions,
-            open,
-            overloaded,
-        };
+        let region = Self { sessions, open };
         region.watch_nodes(start, member, record, tasks);
         region.watch_participants(start, member, tasks);
         Ok(region)
@@ -283,13 +274,16 @@ impl Region {
             let asked = viewers.with_rooms(|rooms, now| rooms.drain_viewers(now.instant, count));
             asked + forwarding.drain(count - asked)
         };
-        tasks.spawn(infallible(drain::watch(plan, group(), drain_others, moves)));
+        tasks.spawn(infallible(drain::watch(
+            plan,
+            group(),
+            drain_others.clone(),
+            moves,
+        )));
         tasks.spawn(infallible(drain::execute(id, group(), hub(), move_queue)));
-        let per_second = config.rebalance_per_second;
-        let after = config.rebalance_after;
-        let mut plan = flotilla_control::rebalance::Plan::new(id, per_second, after);
-        plan.colocate_up_to = config.services.colocate_up_to;
-        tasks.spawn(infallible(rebalance::watch(plan, group(), hub())));
+        let per_second = config.drain_per_second as usize;
+        let drain_others = move || _ = drain_others(per_second);
+        tasks.spawn(infallible(rebalance::watch(sessions.clone(), drain_others)));
         let timeout = sessions.config.resume_timeout;
         let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
         tasks.spawn(infallible(orphans));
@@ -373,7 +367,10 @@ async fn observe(
         metrics.services.observe(group.time(), &before, &observed);
         let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
         let mut links = Vec::new();
-        let loads = shards.handles().iter().map(|shard| shard.load_percent());
+        let loads = shards
+            .handles()
+            .iter()
+            .map(|shard| shard.load().busy_percent());
         metrics.shard_load.set(loads.max().unwrap_or(0).into());
         for shard in shards.handles() {
             if let Some(view) = shard.inspect().await {
@@ -399,12 +396,9 @@ async fn observe(
     }
 }
 
-/// Samples the load of all shards, and stores in `overloaded` whether a limit is reached.
-async fn watch_load(
-    mut limiter: LoadLimiter,
-    shards: Arc<Shards>,
-    overloaded: Arc<AtomicBool>,
-) -> anyhow::Result<()> {
+/// Passes the tracks and bytes of all shards to the node's gauge.
+async fn watch_traffic(sessions: Arc<Sessions>) -> anyhow::Result<()> {
+    let shards = &sessions.shards;
     let mut interval = tokio::time::interval(OBSERVE_INTERVAL);
     'samples: loop {
         interval.tick().await;
@@ -423,9 +417,29 @@ async fn watch_load(
             tracks += published.count() + router.subscriptions.len();
             bytes += traffic.received_bytes + traffic.sent_bytes + traffic.relayed_bytes;
         }
-        let is_reached = limiter.sample(Instant::now(), tracks, bytes);
-        overloaded.store(is_reached, Ordering::Relaxed);
+        sessions
+            .gauge()
+            .sample_traffic(Instant::now(), tracks as u64, bytes);
     }
+}
+
+fn pressure_control(start: &Start) -> (Gauge, Plan) {
+    let config = &start.config;
+    let limits = Limits {
+        shard_load_percent: config.limit.shard_load_percent,
+        sessions: config.participants_max.into(),
+        tracks: config.limit.num_tracks as u64,
+        bytes_per_second: config.limit.bytes_per_sec as u64,
+    };
+    let pace = Pace {
+        per_second: config.rebalance_per_second,
+        after: config.rebalance_after,
+        drain_per_second: config.drain_per_second,
+    };
+    (
+        Gauge::new(Instant::now(), limits),
+        Plan::new(start.id, pace),
+    )
 }
 
 fn write_rates(config: &Config) -> WriteRates {

@@ -99,7 +99,8 @@ impl Sessions {
     pub fn serving_home(&self, connect: &Connect) -> Option<NodeId> {
         let home = self.find_here(connect)?.home;
         let is_serving = self.group.state().nodes.get(&home)?.state == NodeState::Serving;
-        (is_serving && !self.hub.mesh().is_unreachable(home)).then_some(home)
+        let pressure = self.hub.mesh().pressure_of(home)?;
+        (is_serving && !pressure.is_sick()).then_some(home)
     }
 
     fn has_lost_its_home(&self, participant: &Participant) -> bool {

@@ -274,6 +274,8 @@ impl Task {
                 // because the leave would have to wait behind it.
                 self.propose_delayed();
             }
+            self.inbox
+                .set_has_socket(matches!(self.link, Link::Open(_)));
             self.receipt = None;
             self.share = None;
             self.count_discards();

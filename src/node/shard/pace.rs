@@ -1,10 +1,8 @@
-//! Measures a shard's load, and lets a busy shard collect datagrams before it reads them.
+//! Lets a busy shard collect datagrams before it reads them.
 //!
 //! In small rooms, a packet has few receivers, so the wakeup and the system calls are most of its
 //! cost. One wakeup for several packets shares that cost. See `docs/adr/2026-12-30-colocation.md`.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// Period over which the rate of reads is measured.
@@ -13,8 +11,6 @@ const RATE_WINDOW: Duration = Duration::from_millis(100);
 const RATE_MIN: usize = 100;
 /// A shard does not pause after a read of this size, so that the socket's buffer cannot overflow.
 const BATCH_LARGE: usize = 64;
-/// Period over which the load is measured.
-const LOAD_WINDOW: Duration = Duration::from_secs(1);
 
 /// Decides how long a shard pauses between two reads.
 pub(super) struct ReadPause {
@@ -58,40 +54,6 @@ impl ReadPause {
     }
 }
 
-/// Publishes the share of the time in which a shard does not wait.
-pub(super) struct LoadMeter {
-    /// The lower load of the last two windows, in percent. One burst does not raise it.
-    percent: Arc<AtomicU32>,
-    previous: u32,
-    window_start: Instant,
-    busy: Duration,
-}
-
-impl LoadMeter {
-    pub(super) const fn new(percent: Arc<AtomicU32>, now: Instant) -> Self {
-        Self {
-            percent,
-            previous: 0,
-            window_start: now,
-            busy: Duration::ZERO,
-        }
-    }
-
-    /// Records that the shard has worked from `begun` to `now`.
-    pub(super) fn record(&mut self, begun: Instant, now: Instant) {
-        self.busy += now - begun;
-        let window = now - self.window_start;
-        if window >= LOAD_WINDOW {
-            let load = (100 * self.busy.as_micros() / window.as_micros()) as u32;
-            self.percent
-                .store(load.min(self.previous), Ordering::Relaxed);
-            self.previous = load;
-            self.window_start = now;
-            self.busy = Duration::ZERO;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,18 +74,6 @@ mod tests {
             let times = (0..300).map(|step| start + step * gap * MS);
             let pauses = times.map(|now| pause.next_read(now, count, || relays) - now);
             assert_eq!(pauses.max(), Some(expected));
-        }
-    }
-
-    #[test]
-    fn load_rises_after_two_busy_seconds_and_falls_after_one() {
-        let percent = Arc::new(AtomicU32::new(0));
-        let mut now = Instant::now();
-        let mut meter = LoadMeter::new(percent.clone(), now);
-        for (busy_ms, expected) in [(900, 0), (950, 90), (100, 10)] {
-            now += LOAD_WINDOW;
-            meter.record(now - busy_ms * MS, now);
-            assert_eq!(percent.load(Ordering::Relaxed), expected);
         }
     }
 }

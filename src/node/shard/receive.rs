@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use flotilla_media::engine::Engine;
 use flotilla_media::path::{Path, PathKind};
+use flotilla_media::peer::demux::{Class, classify};
 use flotilla_net::udp::BATCH_MAX;
 
 use super::Shard;
@@ -129,9 +130,17 @@ impl Shard {
                 let from = Path::new(from, PathKind::Udp(local));
                 *handling = Some(from);
                 let age = stamp.map(|stamp| wall.duration_since(stamp).unwrap_or_default());
-                let arrived = now - age.unwrap_or(age_max).min(age_max);
+                let age = age.map(|age| age.min(age_max));
                 if let Some(fenced) = fenced {
-                    fenced.record_packet(arrived, from.remote());
+                    fenced.record_packet(now - age.unwrap_or(age_max), from.remote());
+                }
+                let load = &mut self.load;
+                load.wait = load.wait.max(age.unwrap_or_default());
+                let class = classify(bytes);
+                load.client_datagrams.0 += u64::from(class != Class::Relay);
+                if class == Class::Rtp && load.meter.age_max().is_some_and(|max| age > Some(max)) {
+                    load.client_datagrams.1 += 1;
+                    return true;
                 }
                 self.handoff
                     .route(now, engine, from, bytes, |engine, bytes| {

@@ -21,7 +21,7 @@ fn start_several(count: usize) -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metri
     let (shards, events) = Shards::start(
         port,
         &config,
-        std::time::Duration::ZERO,
+        (Duration::ZERO, 0),
         &lease,
         &metrics,
         &mpsc::channel(1).0,

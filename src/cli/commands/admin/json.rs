@@ -36,6 +36,7 @@ pub(super) fn status(view: &StatusView) -> Value {
                 "lag": member.lag,
                 "silent_ms": member.silent_ms,
                 "state": node.map(|node| name(node.state().as_str_name(), "NODE_STATE_")),
+                "pressure": node.map(pressure),
                 "version": node.map(|node| node.version.clone()),
             })
         })
@@ -66,6 +67,11 @@ pub(super) fn status(view: &StatusView) -> Value {
         "nodes": members,
         "position": position(view.status.position),
     })
+}
+
+fn pressure(node: &proto::Node) -> Value {
+    let fields = |one: &proto::Pressure| json!({ "percent": one.percent, "cause": one.cause, "sick": one.sick });
+    node.pressure.as_ref().map_or(Value::Null, fields)
 }
 
 /// Returns `voter` or `learner`.

@@ -66,6 +66,14 @@ pub(super) fn ago(at_ms: u64) -> String {
     }
 }
 
+fn pressure(node: &proto::Node) -> String {
+    match &node.pressure {
+        Some(proto::Pressure { percent: 0, .. }) => "0 %".to_owned(),
+        Some(proto::Pressure { percent, cause, .. }) => format!("{percent} % ({cause})"),
+        None => String::new(),
+    }
+}
+
 pub(super) fn status(view: &StatusView) -> String {
     let group = view.group();
     let index = |id: Option<proto::LogId>| or_unknown(id.map(|id| id.index));
@@ -110,6 +118,7 @@ pub(super) fn status(view: &StatusView) -> String {
         "lag",
         "last contact",
         "state",
+        "pressure",
         "version",
     ]);
     for member in &group.members {
@@ -125,6 +134,7 @@ pub(super) fn status(view: &StatusView) -> String {
                 or_unknown(member.lag),
                 or_unknown(member.silent_ms.map(|ms| format!("{ms} ms ago"))),
                 or_unknown(node.map(|node| name(node.state().as_str_name(), "NODE_STATE_"))),
+                node.map(pressure).unwrap_or_default(),
                 or_unknown(node.map(|node| node.version.clone())),
             ],
         );
@@ -208,6 +218,7 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
         "zone",
         "may vote",
         "state",
+        "pressure",
         "participants",
         "rooms",
         "clients",
@@ -229,6 +240,7 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
                 node.zone.clone(),
                 if node.may_vote { "yes" } else { "no" }.to_owned(),
                 name(node.state().as_str_name(), "NODE_STATE_"),
+                pressure(node),
                 format!("{}{capacity}", node.participants),
                 node.rooms.to_string(),
                 node.client_url.clone(),

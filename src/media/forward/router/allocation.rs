@@ -110,6 +110,8 @@ impl Router {
             };
             if section.kind == Kind::Video {
                 track.subscriptions[index].set_stalled(peer.stall.is_active(now));
+                track.subscriptions[index].cold.has_lowest_layer =
+                    self.has_lowest_layers && !peer.is_recorder;
             }
             let subscription = &track.subscriptions[index];
             match section.kind {
@@ -118,8 +120,13 @@ impl Router {
                 Kind::Video => {
                     let is_measured = track.layers.iter().any(|layer| layer.rates().is_some());
                     let hash = BuildHasherDefault::<DefaultHasher>::new();
-                    usage.demands ^=
-                        hash.hash_one((key, subscription.settings, is_measured, track.is_muted));
+                    usage.demands ^= hash.hash_one((
+                        key,
+                        subscription.settings,
+                        is_measured,
+                        track.is_muted,
+                        self.has_lowest_layers,
+                    ));
                     let demand = demand(key, track, subscription);
                     if subscription.cold.has_restored_layer {
                         usage.restored += demand.as_ref().map_or(0, Demand::bps);
@@ -237,7 +244,10 @@ fn demand(key: usize, track: &Track, subscription: &Subscription) -> Option<Dema
             quality,
         )
     };
-    let top = choose(subscription.requested())?;
+    let mut top = choose(subscription.requested())?;
+    if subscription.cold.has_lowest_layer {
+        top = choose(quality_of(0))?.min(top);
+    }
     if track.is_muted {
         return None;
     }

@@ -174,6 +174,10 @@ impl Router {
             for (_, track) in &mut self.tracks {
                 track.send_overdue_reports(now, wire);
             }
+            // One shard is enough to judge the node's network.
+            if self.config.shard == 0 {
+                self.link_probes.tick(now, &mut self.links, wire);
+            }
             for link in self.links.values_mut() {
                 link.ping(now, wire);
             }

@@ -73,6 +73,7 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
         participants,
         rooms,
         unreachable: false,
+        pressure: None,
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotilla_control::backup_region;
+use flotilla_control::pressure::{MAX, Pressure};
 use flotilla_model::cluster::NodeState;
 use flotilla_model::encoding::state_hash;
 use flotilla_model::id::{Identity, NodeId, Region, RoomName};
@@ -27,6 +28,12 @@ const NO_QUORUM: &str = "reaches no leader with a majority of the voters, so the
     may be old: start the missing voters, and check their cluster ports";
 
 impl AdminService {
+    fn pressure_of(&self, node: NodeId) -> Option<Pressure> {
+        let mesh = &self.context.mesh;
+        mesh.reported_pressure(node)
+            .filter(|_| !mesh.is_unreachable(node))
+    }
+
     pub(super) async fn status(&self) -> proto::GetStatusResponse {
         let group = &self.context.group;
         let has_quorum = can_change(&group.status())
@@ -43,7 +50,14 @@ impl AdminService {
                 Some(NodeState::Lost { .. }) => Some(format!(
                     "node {id} is lost: start it again, or run `flotilla cluster remove {id}`"
                 )),
-                Some(_) => None,
+                Some(_) => match self.pressure_of(id)? {
+                    sick if sick.is_sick() => Some(format!("node {id} is sick: {}", sick.cause)),
+                    Pressure {
+                        percent: MAX,
+                        cause,
+                    } => Some(format!("node {id} is overloaded: {cause}")),
+                    _ => None,
+                },
             }
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
@@ -85,6 +99,11 @@ impl AdminService {
                 .values()
                 .map(|node| proto::Node {
                     unreachable: self.context.mesh.is_unreachable(node.id),
+                    pressure: self.pressure_of(node.id).map(|pressure| proto::Pressure {
+                        percent: pressure.percent,
+                        cause: pressure.cause.name().to_owned(),
+                        sick: pressure.is_sick(),
+                    }),
                     ..convert::node(node, state)
                 })
                 .collect(),

@@ -204,6 +204,17 @@ fn wide_link_gets_the_top_layer_in_the_first_seconds_and_then_no_probes() {
 }
 
 #[test]
+fn overloaded_shard_forwards_the_lowest_layer_and_then_the_top_one_again() {
+    let link = Link::of(50_000);
+    let mut call = Call::new(link, 1);
+    call.run(link, 3).shows(2..3, "H");
+    for (is_on, layer) in [(true, "L"), (false, "H")] {
+        call.world.nodes[0].router.set_lowest_layers(is_on);
+        call.run(link, 8).shows(4..8, layer).freezes_at_most(0);
+    }
+}
+
+#[test]
 fn new_subscriber_switches_layers_once_despite_jitter() {
     let switches: Vec<_> = (0..8)
         .map(|seed| {

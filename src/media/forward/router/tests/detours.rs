@@ -52,12 +52,14 @@ fn relay_uses_a_detour_until_the_direct_link_recovers() {
     detour(&mut world, Some(2));
     world.run_ms(500);
     assert!(packets_per_second(&mut world) > usual / 2, "by node 2");
-    let transit_before = transit_packets(&world, 2);
-    assert!(transit_before > 0);
+    assert!(transit_packets(&world, 2) > 0);
     world.subscriber(2).assert_decodable();
 
     world.cut.clear();
     detour(&mut world, None);
+    // Packets that are on their way still take the detour.
+    world.run_ms(100);
+    let transit_before = transit_packets(&world, 2);
     assert!(packets_per_second(&mut world) > usual / 2, "directly");
     assert_eq!(transit_packets(&world, 2), transit_before);
 

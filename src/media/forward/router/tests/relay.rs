@@ -362,6 +362,26 @@ fn media_router_without_tracks_sleeps_until_the_next_ping_to_another_node() {
 }
 
 #[test]
+fn links_are_probed_only_while_they_lose_packets() {
+    let mut world = World::new(3, 1);
+    let mut probes_after = |loss, ms| {
+        world.node_network.loss = loss;
+        world.run_ms(ms);
+        Vec::from_iter(world.nodes[0].router.probes())
+    };
+    assert_eq!(probes_after(0.0, 5_000), []);
+    let lossy = probes_after(0.1, 20_000);
+    assert_eq!(lossy.len(), 2);
+    for (_, answered, gaps) in lossy {
+        assert!(
+            answered > 100 && (10..25).contains(&(100 * gaps / (answered + gaps))),
+            "{gaps} of {answered}"
+        );
+    }
+    assert_eq!(probes_after(0.0, 7_000), []);
+}
+
+#[test]
 fn traffic_counters_survive_removal_of_subscriptions_relays_and_tracks() {
     let mut world = World::new(2, 42);
     let publisher = Publisher::audio(1, "TR_a");

@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use super::{FULL, scale};
+
 /// Time between two adjustments of the rate.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Late intervals in a row that begin a limit. An election or a short burst causes fewer.
@@ -35,6 +37,8 @@ pub struct Backlog {
     calls: u32,
     /// The lowest recent latency, and when it was seen.
     minimum: Option<(Duration, Instant)>,
+    /// The queueing delay of the last interval.
+    delay: Duration,
     late_intervals: u32,
     limit: Option<Limit>,
 }
@@ -59,6 +63,7 @@ impl Backlog {
             latencies: Vec::new(),
             calls: 0,
             minimum: None,
+            delay: Duration::ZERO,
             late_intervals: 0,
             limit: None,
         }
@@ -105,6 +110,18 @@ impl Backlog {
         self.limit.is_some_and(|limit| now < limit.next_at)
     }
 
+    /// Returns the pressure: [`FULL`] while the rate is limited, and otherwise less, by the delay.
+    pub fn percent(&mut self, now: Instant) -> u32 {
+        self.adjust(now);
+        let [delay, limit] = [self.delay, self.delay_max].map(|time| time.as_millis() as u64);
+        match self.limit {
+            Some(_) => FULL,
+            None if limit == 0 => 0,
+            // One late interval is no sign of load, so it stays below the level that steers rooms away.
+            None => scale(delay, &[(0, 0), (limit, FULL / 2)]),
+        }
+    }
+
     fn adjust(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.interval_start);
         if elapsed < INTERVAL {
@@ -113,6 +130,7 @@ impl Backlog {
         self.interval_start = now;
         let admitted = f64::from(std::mem::take(&mut self.calls)) / elapsed.as_secs_f64();
         let delay = self.take_delay(now);
+        self.delay = delay;
         // After a pause without proposals, the latencies are out of date.
         let is_late = !self.delay_max.is_zero()
             && delay > self.delay_max
