@@ -116,13 +116,61 @@ tests:
 
   - interval: 1m
     input_series:
-      - { series: 'flotilla_shard_load_percent{job="flotilla-bad"}', values: 90x20 }
-      - { series: 'flotilla_shard_load_percent{job="flotilla-good"}', values: 60x20 }
-      - { series: 'flotilla_shard_load_percent{job="flotilla-brief"}', values: 60x14 90 60x4 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", cause="media"}', values: 70x12 10x7 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", cause="disk_space"}', values: 10x12 70x7 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", cause="media"}', values: 69x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-brief", cause="media"}', values: 60x14 90 60x4 }
     promql_expr_test:
       - expr: *firing
         eval_time: 15m
-        exp_samples: [{ labels: '{alertname="FlotillaMediaThreadBusy", job="flotilla-bad"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="FlotillaNodeFull", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", cause="disk"}', values: 100x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", cause="packet_loss"}', values: 70x13 100 70x5 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", cause="disk"}', values: 0+0x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-brief", cause="disk"}', values: 0+0x13 100 70 0+0x3 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaNodeSick", job="flotilla-bad"}', value: 2 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_rooms_paused{job="flotilla-bad"}', values: 0+0x12 2 0+0x6 }
+      - { series: 'flotilla_rooms_paused{job="flotilla-good"}', values: 0+0x20 }
+      - { series: 'flotilla_rooms_paused{job="flotilla-earlier"}', values: 2x5 0+0x14 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaRoomsPaused", job="flotilla-bad"}', value: 1 }]
+
+  # It fires once for each of the three causes.
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", instance="n1", cause="media"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", instance="n2", cause="media"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", instance="n3", cause="media"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", instance="n1", cause="memory"}', values: 45x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", instance="n2", cause="memory"}', values: 45x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", instance="n1", cause="limits"}', values: 35x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-bad", instance="n2", cause="limits"}', values: 35x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", instance="n1", cause="media"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", instance="n2", cause="media"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", instance="n3", cause="media"}', values: 59x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", instance="n1", cause="limits"}', values: 35x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", instance="n2", cause="limits"}', values: 34x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", instance="n1", cause="sessions"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-good", instance="n2", cause="sessions"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-single", instance="n1", cause="media"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-single", instance="n1", cause="limits"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-regions", instance="n1", node_region="fra", cause="media"}', values: 60x20 }
+      - { series: 'flotilla_pressure_by_cause_percent{job="flotilla-regions", instance="n2", node_region="nyc", cause="media"}', values: 60x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaNoSpareNode", job="flotilla-bad"}', value: 3 }]
 
   - interval: 1m
     input_series:

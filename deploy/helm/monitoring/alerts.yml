@@ -90,13 +90,43 @@ groups:
           summary: "A disk write of {{ $labels.instance }} takes {{ $value | humanizeDuration }}."
           runbook_url: docs/runbook.md#a-disk-is-slow
 
-      - alert: FlotillaMediaThreadBusy
-        expr: avg_over_time(flotilla_shard_load_percent[5m]) > 75
+      - alert: FlotillaNodeFull
+        expr: max by (job, instance) (flotilla_pressure_by_cause_percent{cause!~"disk|log|packet_loss|udp_port"}) >= 70
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A media thread of {{ $labels.instance }} works {{ $value | humanize }}% of the time."
-          runbook_url: docs/runbook.md#a-media-thread-is-busy
+          summary: "{{ $labels.instance }} takes no new rooms, because its load gives a pressure of {{ $value }}%."
+          runbook_url: docs/runbook.md#a-node-is-full
+
+      # A fault's figure stays at 70 for at least a minute after it ends. So this also covers a fault that keeps returning.
+      - alert: FlotillaNodeSick
+        expr: flotilla_pressure_by_cause_percent{cause=~"disk|log|packet_loss|udp_port"} >= 70
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a lasting or repeated fault: {{ $labels.cause }}."
+          runbook_url: docs/runbook.md#a-node-is-sick
+
+      - alert: FlotillaRoomsPaused
+        expr: max_over_time(flotilla_rooms_paused[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} was overloaded, and has paused the media of {{ $value }} of its rooms."
+          runbook_url: docs/runbook.md#rooms-are-paused
+
+      # `node_region` is an optional target label. Without it, each job counts as one region.
+      - alert: FlotillaNoSpareNode
+        expr: |
+          sum by (job, node_region, cause) (flotilla_pressure_by_cause_percent{cause=~"media|memory"})
+          / (count by (job, node_region, cause) (flotilla_pressure_by_cause_percent) - 1 > 0) >= 90
+          or
+          sum by (job, node_region, cause) (flotilla_pressure_by_cause_percent{cause="limits"})
+          / (count by (job, node_region, cause) (flotilla_pressure_by_cause_percent) - 1 > 0) >= 70
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of one node would raise the pressure of a region's other nodes to {{ $value | humanize }}% ({{ $labels.cause }})."
+          runbook_url: docs/runbook.md#a-region-has-no-spare-node
 
       - alert: FlotillaWebhookBacklog
         expr: max by (job) (flotilla_webhook_outbox{stat="oldest_seconds"}) > 300

@@ -246,6 +246,7 @@ async def check_failures(console, cluster, room):
     await console.confirm("Drain node 2", error="no other node of its region serves")
     await console.confirm("Resume node 1")
     await console.shows("#nodes tr", "node 1", "serving")
+    await console.shows("#nodes tr", "node 2", "serving", "%")
     await console.open("takeovers")
     await console.shows("#takeovers tr", "ben", room, "crashed", "node 3", "→")
     await expect(console.page.locator(".recharts-scatter-symbol").first).to_be_visible()

@@ -1,19 +1,12 @@
-"""Calls continue during rebalancing, drain, a rolling restart and loss of quorum."""
+"""Calls continue during a drain, a rolling restart and loss of quorum."""
 
 import asyncio
 import time
 
 import pytest
 from balancer import Balancer
-from cluster import Cluster
 from livekit import api
 from media import KEY, SECRET, Client, until
-
-
-@pytest.fixture
-def even_cluster():
-    with Cluster.running(colocate=False, settings={"rebalance": {"participants_per_second": 1, "after": "1s"}}) as running:
-        yield running
 
 
 class Call:
@@ -60,26 +53,6 @@ class Call:
 
     async def end(self):
         await asyncio.gather(*(participant.close() for participant in self.participants))
-
-
-@pytest.mark.alone("six joins must precede the rebalancing")
-def test_rebalancing_spreads_participants_evenly(even_cluster, room):
-    async def scenario():
-        call = Call(even_cluster, room, [even_cluster.node(1).port])
-        await call.begin(6)
-        assert set(call.homes().values()) == {1}
-        for number in (2, 3):
-            call.balancer.add(even_cluster.node(number).port)
-
-        def is_even(homes):
-            return [homes.count(number) for number in (1, 2, 3)] == [2, 2, 2]
-
-        await call.wait_for_homes(is_even, 40, "each node has its share")
-        await call.wait_for_audio("audio continues")
-        call.assert_undisturbed()
-        await call.end()
-
-    asyncio.run(scenario())
 
 
 @pytest.mark.alone("keeps a core busy")

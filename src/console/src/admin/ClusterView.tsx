@@ -13,6 +13,9 @@ import { Table } from './List';
 import { Link } from './route';
 
 const LEADER_TIMEOUT_MS = 1000;
+/** The thresholds of `src/control/pressure.rs`, in percent. */
+const FULL = 70;
+const OVERLOADED = 90;
 
 /** The calls are serial, because a browser opens only six connections to a port without TLS. */
 async function loadRegion(call: CallOptions) {
@@ -42,7 +45,8 @@ function describeNode(id: bigint, region: string, report: Report | undefined) {
   if (role === 'voter' && !isDown && report?.leader) role = report.leader === id ? 'leader' : 'follower';
   const viewers = viewersOf(report?.audience.filter(({ node }) => node === id) ?? []);
   if (state === 'draining' && !record?.participants && !viewers) state = 'drained';
-  return { id, region, record, state, role, isDown, viewers, lag: member?.lag };
+  const pressure = isDown ? undefined : record?.pressure;
+  return { id, region, record, state, role, isDown, viewers, pressure, lag: member?.lag };
 }
 
 function describeRegion(region: proto.Region, { data, error }: Polled<Report>) {
@@ -172,7 +176,13 @@ function RegionPicture({ region, report, nodes, state }: Region) {
   );
 }
 
-function NodeBox({ id, role, state, isDown, record, viewers }: Node) {
+function Pressure({ of: { percent, cause, sick } }: { of: proto.Pressure }) {
+  const text = percent ? `${percent}\u00a0% (${cause}${sick ? ', sick' : ''})` : '0\u00a0%';
+  if (sick || percent >= OVERLOADED) return <span className="state bad">{text}</span>;
+  return percent >= FULL ? <span className="state warning">{text}</span> : text;
+}
+
+function NodeBox({ id, role, state, isDown, record, viewers, pressure }: Node) {
   const color = isDown ? 'var(--soft)' : nodeColour(Number(id));
   return (
     <div className={`box ${isDown ? 'down' : (role ?? '')}`} data-node={id} style={{ color }}>
@@ -181,6 +191,11 @@ function NodeBox({ id, role, state, isDown, record, viewers }: Node) {
       {state !== 'serving' && <State>{state}</State>}
       {record && !isDown && <small>{counted(record.participants, 'participant')}</small>}
       {viewers > 0 && <small>{counted(viewers, 'viewer')}</small>}
+      {pressure && (
+        <small>
+          pressure <Pressure of={pressure} />
+        </small>
+      )}
     </div>
   );
 }
@@ -195,6 +210,7 @@ function NodeList({ regions }: { regions: Region[] }) {
           ['Node', ({ id }) => <Chip id={id} />],
           ['State', ({ state }) => <State>{state}</State>],
           ['Raft role', ({ role }) => role],
+          ['Pressure', ({ pressure }) => pressure && <Pressure of={pressure} />, 'detail'],
           ['Region and zone', ({ region, record }) => [region, record?.zone].filter(Boolean).join(', '), 'detail'],
           ['Cluster address', ({ record }) => record?.clusterAddress, 'detail'],
           ['Version', ({ record }) => record?.version, 'detail'],
