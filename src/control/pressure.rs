@@ -41,8 +41,12 @@ const SESSION_WAIT: [(u64, u32); 2] = [(0, 0), (250, FULL)];
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Period over which the CPU time is averaged.
 const CPU_WINDOW: Duration = Duration::from_secs(2);
-/// The pressure of a CPU quota that is used up. Such a node reads in larger batches, and so still carries twice the calls.
-const QUOTA_USED: u32 = 40;
+/// Percent of its CPU quota from which a node saves CPU time, and below which it stops that.
+/// It then reads in larger batches, which about halves the cost of a call.
+const SAVING: (u64, u64) = (95, 35);
+/// The use of the quota in percent and its pressure, for a node that saves CPU time and for one that does not.
+const QUOTA_WHILE_SAVING: [(u64, u32); 2] = [(0, 0), (88, FULL)];
+const QUOTA: [(u64, u32); 2] = [(0, 0), (100, 40)];
 /// Free bytes of a memory limit at which a node is full, unless a fifth of the limit is less.
 const MEMORY_RESERVE: u64 = 256 << 20;
 /// Free bytes of the disk at which a node is full. The changes of running calls need them.
@@ -131,7 +135,7 @@ impl fmt::Display for Cause {
         f.write_str(match self {
             Self::Media => "a media thread lacks CPU time",
             Self::Sessions => "its signalling lacks CPU time",
-            Self::CpuLimit => "it uses its CPU limit",
+            Self::CpuLimit => "it is near its CPU limit",
             Self::Commits => "its commits wait longer than `limit.commit_delay`",
             Self::Limits => "it has reached a configured limit",
             Self::Memory => "it is near its memory limit",
@@ -216,6 +220,7 @@ pub struct Gauge {
     /// The number of sessions that the measurements reflect, and when that was updated.
     measured_sessions: (f64, Instant),
     cpu_time: Rate,
+    saving_since: Option<Instant>,
     bytes: Rate,
     /// The share of `limit.num_tracks` or `limit.bytes_per_sec`.
     traffic_percent: u32,
@@ -231,6 +236,7 @@ impl Gauge {
             session_waits: Median::default(),
             measured_sessions: (0.0, now),
             cpu_time: Rate::default(),
+            saving_since: None,
             bytes: Rate::default(),
             traffic_percent: 0,
         }
@@ -262,12 +268,21 @@ impl Gauge {
     /// Records what the operating system reports.
     pub fn sample_resources(&mut self, now: Instant, resources: Resources) {
         let quota = resources.cpu.filter(|_| self.limits.shard_load_percent > 0);
-        let cpu = quota.map_or(0, |(used, cores)| {
+        let used = quota.map_or(0, |(used, cores)| {
             let rate = self
                 .cpu_time
                 .sample(now, used.as_micros() as u64, CPU_WINDOW);
-            scale(rate, &[(0, 0), ((cores * 1e6) as u64, QUOTA_USED)])
+            (rate as f64 / cores / 1e4) as u64
         });
+        if used >= SAVING.0 {
+            self.saving_since.get_or_insert(now);
+        } else if used < SAVING.1 {
+            self.saving_since = None;
+        }
+        let cpu = match self.saving_since {
+            Some(since) if now >= since + CPU_WINDOW => scale(used, &QUOTA_WHILE_SAVING),
+            _ => scale(used, &QUOTA),
+        };
         let memory = resources.memory.map_or(0, |(used, limit)| {
             let reserve = MEMORY_RESERVE.min(limit / 5);
             scale(
@@ -301,6 +316,13 @@ impl Gauge {
         self.traffic_percent >= FULL
     }
 
+    /// Whether the media threads should read in large batches. The kernel would otherwise throttle the process,
+    /// which delays media more, and leaves signalling and Raft no time.
+    #[must_use]
+    pub const fn saves_cpu(&self) -> bool {
+        self.saving_since.is_some()
+    }
+
     /// Returns the figure of one cause.
     #[must_use]
     pub fn of(&self, cause: Cause) -> Pressure {
@@ -330,6 +352,7 @@ impl Gauge {
         };
         let growing = [
             Pressure::new(shard_percent, Cause::Media),
+            self.of(Cause::CpuLimit),
             self.of(Cause::Memory),
         ];
         let others = [Cause::Sessions, Cause::DiskSpace].map(|cause| self.of(cause));

@@ -30,7 +30,7 @@ use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::routing::shard_of;
 use flotilla_net::priority;
-use flotilla_net::udp::{SharedPort, Socket, Waker};
+use flotilla_net::udp::{BATCH_MAX, SharedPort, Socket, Waker};
 use flotilla_signal::media::Target;
 use rand::RngCore as _;
 use tokio::sync::{mpsc, oneshot};
@@ -81,6 +81,8 @@ const COMMAND_BATCH_MAX: usize = 512;
 /// Maximum time spent on commands between two socket polls. For scale, answering a large SDP offer
 /// takes 1 ms. A higher value delays media while many clients join.
 const COMMANDS_TIME: Duration = Duration::from_millis(2);
+/// Interval of the reads of a node that is at its CPU quota. It is one audio frame.
+const SAVING_PAUSE: Duration = Duration::from_millis(20);
 
 /// A command for a shard thread.
 pub enum ShardCommand {
@@ -531,7 +533,12 @@ impl Shard {
             self.flush(engine);
             self.dispatch_events(engine);
             let read_at = self.pause.next_read(now, count, || engine.has_relays());
-            let until = read_at.min(self.poll_at.unwrap_or(read_at));
+            // The timers wait too, because each would be a wakeup.
+            let until = if self.load.saves_cpu() && count < BATCH_MAX {
+                now + SAVING_PAUSE
+            } else {
+                read_at.min(self.poll_at.unwrap_or(read_at))
+            };
             let done = Instant::now();
             self.record_load(now, done, count, engine);
             if count > 0 {

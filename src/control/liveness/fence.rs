@@ -128,7 +128,11 @@ impl Guard {
             }
             // The node is starting a linearizable read, so do not redirect clients. After the read,
             // either the node serves again or its sessions learn their new homes.
-            Action::Read | Action::RedirectClients => {}
+            // An overloaded node has contact only now and then, and resumes would add to its load.
+            Action::Read => {
+                self.redirect_at = self.redirect_at.map(|at| at.max(view.now + REDIRECT_AFTER))
+            }
+            Action::RedirectClients => {}
             Action::None => {
                 if self.redirect_at.take_if(|at| *at <= view.now).is_some() {
                     let redirects_again = std::mem::take(&mut self.redirects_again);

@@ -102,6 +102,37 @@ fn resources_fill_a_node_at_their_reserves() {
 }
 
 #[test]
+fn node_at_its_cpu_quota_saves_cpu_time_before_it_is_full() {
+    let mut now = Instant::now();
+    let mut gauge = Gauge::new(now, LIMITS);
+    let mut used = Duration::ZERO;
+    for (percent, seconds, saves, pressure) in [
+        (90, 3, false, 36),
+        (100, 2, true, 40),
+        (44, 3, true, 35),
+        (88, 3, true, FULL),
+        (30, 3, false, 12),
+    ] {
+        for _ in 0..seconds {
+            now += 1000 * MS;
+            used += 5 * percent * MS;
+            gauge.sample_resources(
+                now,
+                Resources {
+                    cpu: Some((used, 0.5)),
+                    ..Resources::default()
+                },
+            );
+        }
+        assert_eq!(
+            (gauge.saves_cpu(), gauge.admission(0, 0).percent),
+            (saves, pressure),
+            "{percent} %"
+        );
+    }
+}
+
+#[test]
 fn recent_joins_count_before_their_load_is_measured() {
     let start = Instant::now();
     let mut gauge = Gauge::new(start, LIMITS);

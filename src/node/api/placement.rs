@@ -138,6 +138,11 @@ impl Shared {
         let room = rtc::room_of(connect);
         let is_resume = connect.parameters.reconnect.is_some();
         let is_leaving = is_resume && self.sessions.rebalance().is_leaving(Instant::now(), &room);
+        if is_resume {
+            self.await_return().await;
+            // A node that has just returned may have learnt of a takeover meanwhile.
+            required_home = required_home.and_then(|_| self.sessions.serving_home(connect));
+        }
         // Only the node with the session can take a reattached socket.
         let is_last_hop = |forwarded: &Forwarded| {
             !self.is_from_other_region(request) || forwarded.digest(&request.headers) > Some(0)
@@ -156,11 +161,6 @@ impl Shared {
                 None if can_serve => None,
                 None => Some(text(DECLINED.as_u16(), "this node is out of service")),
             };
-        }
-        if is_resume {
-            self.await_return().await;
-            // A node that has just returned may have learnt of a takeover meanwhile.
-            required_home = required_home.and_then(|_| self.sessions.serving_home(connect));
         }
         let identity = Identity::from(connect.claims.identity());
         let arrival = Arrival {

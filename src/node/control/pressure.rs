@@ -58,6 +58,9 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
             .and_then(|task| task.now_or_never())
         {
             gauge.sample_resources(now, resources);
+            for shard in node.shards.handles() {
+                shard.load().set_saves_cpu(gauge.saves_cpu());
+            }
         }
         gauge.sample(now, sample);
         let pressure = gauge.pressure(sessions);

@@ -4,7 +4,7 @@
 //! The decision logic is in [`flotilla_control::pressure`].
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -40,6 +40,7 @@ pub struct LoadReport {
 pub struct SharedLoad {
     percent: AtomicU32,
     busy_percent: AtomicU32,
+    saves_cpu: AtomicBool,
     report: Mutex<LoadReport>,
 }
 
@@ -52,6 +53,11 @@ impl SharedLoad {
     /// Returns the share of the last two seconds in which the thread did not wait.
     pub fn busy_percent(&self) -> u32 {
         self.busy_percent.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether the shard reads in large batches, because the node is at its CPU quota.
+    pub fn set_saves_cpu(&self, saves_cpu: bool) {
+        self.saves_cpu.store(saves_cpu, Ordering::Relaxed);
     }
 
     /// Returns the last report. The shard waits while the guard lives.
@@ -80,6 +86,10 @@ impl Load {
             wait: Duration::ZERO,
             client_datagrams: (0, 0),
         }
+    }
+
+    pub(super) fn saves_cpu(&self) -> bool {
+        self.shared.saves_cpu.load(Ordering::Relaxed)
     }
 }
 
