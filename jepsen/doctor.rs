@@ -82,7 +82,9 @@ impl Capability {
             | FaultClass::StalledDisk => &[Self::Shim],
             FaultClass::DiskFull => &[Self::Disks, Self::Shim],
             FaultClass::PowerOne | FaultClass::PowerQuorum | FaultClass::PowerAll => &[Self::Disks],
-            FaultClass::CpuStarved | FaultClass::MemoryStarved => &[Self::ControlGroups],
+            FaultClass::CpuStarved | FaultClass::KillWhenFull | FaultClass::MemoryStarved => {
+                &[Self::ControlGroups]
+            }
             _ => &[Self::Tun],
         }
     }

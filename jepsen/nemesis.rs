@@ -99,6 +99,10 @@ pub(crate) enum FaultClass {
     Drain,
     /// Raft leadership is transferred to another node.
     LeaderTransfer,
+    /// One node loses packets on all its links, and must drain itself.
+    NodeLoss,
+    /// A node is killed while the others have no CPU time to spare.
+    KillWhenFull,
 }
 
 /// The role by which a fault selects its target node.
@@ -154,8 +158,10 @@ pub(crate) enum Undo {
     Resume(u64),
     /// Rejoin a removed node with an empty disk.
     Rejoin(u64),
-    /// Restart a node, whether or not it is running.
-    Restart(u64),
+    /// Check that a node has survived.
+    ExpectRunning(u64),
+    /// Check that a node has moved its participants.
+    ExpectEmpty(u64),
     /// Start a node. Replace the node if corrupted data prevents it from starting.
     StartOrReplace(u64),
 }
@@ -208,6 +214,13 @@ impl FaultClass {
         Self::value_variants().to_vec()
     }
 
+    /// Returns the classes that may overlap. The others check how the whole cluster responds, so they run alone.
+    pub(crate) fn combinable() -> Vec<Self> {
+        let mut all = Self::all();
+        all.retain(|class| !matches!(class, Self::NodeLoss | Self::KillWhenFull));
+        all
+    }
+
     /// Returns the fault's default duration in milliseconds.
     pub(crate) fn lasts_ms(self) -> u64 {
         match self {
@@ -219,6 +232,8 @@ impl FaultClass {
             Self::FlippedBit | Self::Replace => 1000,
             Self::RollingRestart | Self::Drain | Self::LeaderTransfer => 500,
             Self::MemoryStarved => 700,
+            Self::NodeLoss => 25_000,
+            Self::KillWhenFull => 10_000,
             _ => 1800,
         }
     }
@@ -257,12 +272,17 @@ impl FaultClass {
             Self::PowerQuorum | Self::PowerAll => Guarantee::SafetyOnly,
             // Allow more time for these faults, because a slow node takes longer to detect than a
             // dead node.
-            Self::CpuStarved | Self::Bandwidth | Self::SlowDisk | Self::StalledDisk => {
-                Guarantee::AvailableWithin(Duration::from_secs(15))
-            }
-            Self::Loss | Self::Corruption | Self::Delay | Self::Jitter | Self::Flapping => {
-                Guarantee::AvailableWithin(Duration::from_secs(10))
-            }
+            Self::CpuStarved
+            | Self::KillWhenFull
+            | Self::Bandwidth
+            | Self::SlowDisk
+            | Self::StalledDisk => Guarantee::AvailableWithin(Duration::from_secs(15)),
+            Self::Loss
+            | Self::NodeLoss
+            | Self::Corruption
+            | Self::Delay
+            | Self::Jitter
+            | Self::Flapping => Guarantee::AvailableWithin(Duration::from_secs(10)),
             _ => Guarantee::AvailableWithin(Duration::from_secs(5)),
         }
     }
@@ -286,6 +306,7 @@ impl FaultClass {
         let target = world.find(role, rng)?;
         match self {
             Self::Kill => process::kill(world, target),
+            Self::KillWhenFull => process::kill_when_full(world, target),
             Self::Pause => process::pause(world, target),
             Self::CpuStarved => process::starve_cpu(world, target, rng),
             Self::MemoryStarved => process::starve_memory(world, target),

@@ -85,7 +85,7 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
     let mut plan = match (&options.plan, options.faults.is_empty()) {
         (Some(path), _) => Plan::read(path)?,
         (None, true) => {
-            let classes = FaultClass::all();
+            let classes = FaultClass::combinable();
             Plan::combined(options.seed, options.nodes, &classes, options.parts)
         }
         (None, false) => Plan::alone(

@@ -131,8 +131,7 @@ impl Drop for FieldGuard {
     }
 }
 
-/// Makes writes or syncs fail or slow down. After I/O errors, healing restarts the node, as an
-/// operator would.
+/// Makes writes or syncs fail or slow down. The node must recover from I/O errors without a restart.
 pub(super) fn failing(world: &World, target: u64, class: FaultClass) -> Result<Injected> {
     let page = world.page(target)?;
     let (field, value, description) = match class {
@@ -146,7 +145,7 @@ pub(super) fn failing(world: &World, target: u64, class: FaultClass) -> Result<I
     let mut injected = Injected::of(vec![target], format!("{target}: {description}"))
         .with_guard(FieldGuard(page, field));
     if matches!(class, FaultClass::WriteError | FaultClass::SyncError) {
-        injected.undo.push(Undo::Restart(target));
+        injected.undo.push(Undo::ExpectRunning(target));
     }
     Ok(injected)
 }
@@ -187,7 +186,7 @@ pub(super) fn full(world: &World, target: u64) -> Result<Injected> {
     let mut injected = Injected::of(vec![target], description)
         .with_guard(FieldGuard(page, Field::WriteEnospc))
         .with_guard(filler);
-    injected.undo.push(Undo::Restart(target));
+    injected.undo.push(Undo::ExpectRunning(target));
     Ok(injected)
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use testkit::cluster::wait;
 
@@ -27,11 +27,18 @@ pub(super) fn undo(undo: Undo, world: &mut World) -> Result<Option<String>> {
             world.admin_elsewhere(id, &["resume-node", &id.to_string()])?;
             Ok(None)
         }
-        Undo::Restart(id) => {
-            let ended = !world.is_running(id);
-            world.kill(id)?;
-            world.start(id)?;
-            Ok(ended.then(|| format!("node {id} had exited")))
+        Undo::ExpectRunning(id) => {
+            ensure!(
+                world.is_running(id),
+                "node {id} has exited: {}",
+                world.log_tail(id)
+            );
+            Ok(None)
+        }
+        Undo::ExpectEmpty(id) => {
+            let count = world.participants_of(id)?;
+            ensure!(count == 0, "node {id} still serves {count} participants");
+            Ok(None)
         }
         Undo::Rejoin(id) => {
             rejoin(world, id)?;

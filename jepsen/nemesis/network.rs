@@ -23,7 +23,10 @@ pub(super) fn inject(
     rng: &mut Rng,
 ) -> Result<Injected> {
     let (pairs, hit, description) = affected_links(class, world, target, rng)?;
-    let injected = Injected::of(hit, description);
+    let mut injected = Injected::of(hit, description);
+    if class == FaultClass::NodeLoss {
+        injected.undo.push(super::Undo::ExpectEmpty(target));
+    }
     if class == FaultClass::Flapping {
         let flapper = Flapper::start(world.control.clone(), pairs, rng.next());
         return Ok(injected.with_guard(flapper));
@@ -47,6 +50,10 @@ fn impairment(class: FaultClass, rng: &mut Rng) -> Impairment {
         },
         FaultClass::Loss => Impairment {
             loss: 0.02 + rng.uniform() * 0.18,
+            ..unimpaired
+        },
+        FaultClass::NodeLoss => Impairment {
+            loss: 0.1,
             ..unimpaired
         },
         FaultClass::Duplication => Impairment {
@@ -148,11 +155,11 @@ fn affected_links(
             let pairs = between(&host(&[target]), &participants);
             (pairs, Vec::new(), format!("{target} -/- clients"))
         }
-        FaultClass::Bandwidth => {
+        FaultClass::Bandwidth | FaultClass::NodeLoss => {
             let mut all = host(&others);
             all.extend(&clients);
             let pairs = between(&host(&[target]), &all);
-            (pairs, vec![target], format!("{target} is rate limited"))
+            (pairs, vec![target], format!("all links of {target}"))
         }
         FaultClass::Delay
         | FaultClass::Jitter

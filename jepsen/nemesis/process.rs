@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use testkit::cluster::wait;
+use testkit::process::cpu_time;
 
 use super::Injected;
 use crate::net::emulator::Rng;
@@ -166,6 +167,36 @@ pub(super) fn starve_cpu(world: &World, target: u64, rng: &mut Rng) -> Result<In
     /// CPU quotas to choose from, in microseconds per 50 ms period.
     const QUOTAS_US: [u64; 3] = [1000, 2000, 4000];
     let quota = *rng.pick(&QUOTAS_US);
+    let description = format!("{target}: {} % of a core", quota / 500);
+    Ok(Injected::of(vec![target], description).with_guard(limit_cpu(world, target, quota)?))
+}
+
+/// Limits the other nodes to the CPU time that they use, and kills `target`. Healing restarts it.
+pub(super) fn kill_when_full(world: &mut World, target: u64) -> Result<Injected> {
+    /// The measurement takes 20 periods of the quota.
+    const PERIODS: u32 = 20;
+    let others: Vec<u64> = world.ids().filter(|id| *id != target).collect();
+    let times = || -> Result<Vec<Duration>> {
+        others
+            .iter()
+            .map(|id| cpu_time(world.pid(*id).context("a node is not running")?))
+            .collect()
+    };
+    let before = times()?;
+    std::thread::sleep(PERIODS * Duration::from_millis(50));
+    let mut groups = Vec::new();
+    for ((id, before), after) in others.iter().zip(before).zip(times()?) {
+        // The kernel allows no quota below 1 ms.
+        let quota = (after.saturating_sub(before) / PERIODS)
+            .as_micros()
+            .max(1000);
+        groups.push(limit_cpu(world, *id, u64::try_from(quota)?)?);
+    }
+    Ok(kill(world, target)?.with_guard(groups))
+}
+
+/// Gives a node `quota` microseconds of CPU time in each 50 ms, until the cgroup is dropped.
+fn limit_cpu(world: &World, target: u64, quota: u64) -> Result<Cgroup> {
     let pid = world.pid(target).context("the node is not running")?;
     let name = world.group_name(target, "cpu");
     let group = match controllers()? {
@@ -183,8 +214,7 @@ pub(super) fn starve_cpu(world: &World, target: u64, rng: &mut Rng) -> Result<In
         }
     };
     group.enter()?;
-    let description = format!("{target}: {} % of a core", quota / 500);
-    Ok(Injected::of(vec![target], description).with_guard(group))
+    Ok(group)
 }
 
 /// Exhausts the memory of the node's cgroup, so that the OOM killer kills the node. Healing

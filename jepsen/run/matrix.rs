@@ -43,7 +43,7 @@ pub(crate) struct Options {
 }
 
 /// Families of related fault classes. Each family runs on one cluster.
-const FAMILIES: [(&str, &[FaultClass]); 8] = [
+const FAMILIES: [(&str, &[FaultClass]); 9] = [
     (
         "process",
         &[
@@ -100,6 +100,10 @@ const FAMILIES: [(&str, &[FaultClass]); 8] = [
     (
         "starvation",
         &[FaultClass::CpuStarved, FaultClass::MemoryStarved],
+    ),
+    (
+        "overload",
+        &[FaultClass::NodeLoss, FaultClass::KillWhenFull],
     ),
     (
         "members",
@@ -170,7 +174,7 @@ impl Options {
                 plans.push(Plan::combined(
                     seed,
                     size,
-                    &FaultClass::all(),
+                    &FaultClass::combinable(),
                     COMBINED_PARTS,
                 ));
             }

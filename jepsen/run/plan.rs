@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn same_seed_generates_the_same_fault_schedule() {
-        let plan = |seed| Plan::combined(seed, 5, &FaultClass::all(), 10);
+        let plan = |seed| Plan::combined(seed, 5, &FaultClass::combinable(), 10);
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1).parts, plan(2).parts);
         assert!(plan(1).steps().all(|step| !is_exclusive(step.class)));
@@ -213,7 +213,7 @@ mod tests {
     fn fault_schedule_round_trips_through_json() -> Result<()> {
         let folder = tempfile::TempDir::new()?;
         let file = folder.path().join("plan.json");
-        let plan = Plan::combined(9, 3, &FaultClass::all(), 4);
+        let plan = Plan::combined(9, 3, &FaultClass::combinable(), 4);
         plan.write(&file)?;
         assert_eq!(Plan::read(&file)?, plan);
         assert!(plan.describe().lines().count() == 5);

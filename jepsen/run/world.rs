@@ -86,7 +86,11 @@ impl World {
             });
             pages.push(Arc::new(page));
         }
+        // Other plans must not depend on the machine's load.
+        let mut steps = plan.parts.iter().flat_map(|part| &part.steps);
+        let fills_nodes = steps.any(|step| step.class == crate::nemesis::FaultClass::KillWhenFull);
         let settings = json!({
+            "limit": { "shard_load_percent": if fills_nodes { 85 } else { 0 } },
             "cluster": { "voters": if count >= 5 { 5 } else { 3 } },
             "room": { "revoke_tokens_on_removal": true, "audience_after": u32::from(plan.viewers) },
             "signal": { "ping_interval": 1, "ping_timeout": 3 },

@@ -336,6 +336,7 @@ impl Gauge {
         Cause::ALL
             .into_iter()
             .map(|cause| self.of(cause))
+            .filter(|pressure| pressure.percent > 0)
             .fold(load, Ord::max)
     }
 
@@ -359,6 +360,7 @@ impl Gauge {
         let faults = [Cause::Disk, Cause::Log].map(|cause| self.of(cause));
         (growing.map(project).into_iter().chain(others))
             .chain(faults.into_iter().filter(|fault| fault.is_sick()))
+            .filter(|pressure| pressure.percent > 0)
             .fold(Pressure::default(), Ord::max)
     }
 

@@ -120,7 +120,7 @@ groups:
           sum by (job, node_region, cause) (flotilla_pressure_by_cause_percent{cause=~"media|memory"})
           / (count by (job, node_region, cause) (flotilla_pressure_by_cause_percent) - 1 > 0) >= 90
           or
-          sum by (job, node_region, cause) (flotilla_pressure_by_cause_percent{cause="limits"})
+          sum by (job, node_region, cause) (flotilla_pressure_by_cause_percent{cause=~"cpu_limit|limits"})
           / (count by (job, node_region, cause) (flotilla_pressure_by_cause_percent) - 1 > 0) >= 70
         for: 10m
         labels: { severity: warning }

@@ -110,15 +110,15 @@ impl Backlog {
         self.limit.is_some_and(|limit| now < limit.next_at)
     }
 
-    /// Returns the pressure: [`FULL`] while the rate is limited, and otherwise less, by the delay.
+    /// Returns the pressure: [`FULL`] while [`Self::is_overloaded`] holds, and otherwise less, by the delay.
     pub fn percent(&mut self, now: Instant) -> u32 {
-        self.adjust(now);
-        let [delay, limit] = [self.delay, self.delay_max].map(|time| time.as_millis() as u64);
-        match self.limit {
-            Some(_) => FULL,
-            None if limit == 0 => 0,
-            // One late interval is no sign of load, so it stays below the level that steers rooms away.
-            None => scale(delay, &[(0, 0), (limit, FULL / 2)]),
+        if self.is_overloaded(now) {
+            return FULL;
+        }
+        // A delay alone must not steer rooms away, because all nodes share the leader that may cause it.
+        match [self.delay, self.delay_max].map(|time| time.as_millis() as u64) {
+            [_, 0] => 0,
+            [delay, limit] => scale(delay, &[(0, 0), (limit, FULL / 2)]),
         }
     }
 

@@ -317,6 +317,11 @@ fn one_client_that_is_heard_outweighs_any_number_of_silent_ones() {
 fn disk_fault_refuses_joins_only_while_it_lasts() {
     let now = Instant::now();
     let (mut sickness, mut gauge) = (Sickness::default(), Gauge::new(now, LIMITS));
+    assert_eq!(
+        gauge.pressure(0),
+        Pressure::default(),
+        "an idle node has no fault"
+    );
     for (fault, reported, admission) in
         [(HealthFault::Disk, MAX, MAX), (HealthFault::None, FULL, 0)]
     {
