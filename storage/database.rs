@@ -160,7 +160,12 @@ impl Database {
         // Until the disk works, the old instance still serves reads.
         probe(&self.folder.with_extension("probe")).map_err(|error| io(&error))?;
         drop(self.tree.replace(None));
-        let reopened = open_sled(&self.folder).map_err(|error| io(&error))?;
+        let reopened = open_sled(&self.folder).map_err(|error| match error {
+            OpenError::Database { ref reason, .. } if !reason.starts_with("IO error") => {
+                StoreError::Failed(error.to_string().into())
+            }
+            error => io(&error),
+        })?;
         sync_tree(&self.folder).map_err(|error| io(&error))?;
         let tree = reopened.tree.get()?;
         if read(&tree, &Key::Marker.encode())?.is_none() {
@@ -279,7 +284,11 @@ pub(crate) fn read(tree: &Tree, key: &[u8]) -> Result<Option<sled::IVec>, StoreE
 }
 
 pub(crate) fn sled_failed(what: &str, error: &sled::Error) -> StoreError {
-    StoreError::Io(format!("{what} of the database: {error}").into())
+    let why = format!("{what} of the database: {error}").into();
+    match error {
+        sled::Error::Io(_) => StoreError::Io(why),
+        _ => StoreError::Failed(why),
+    }
 }
 
 fn create(path: &Path) -> Result<(), OpenError> {
@@ -317,7 +326,9 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
     if let Ok(existing) = open_file() {
         while matches!(existing.try_lock(), Err(fs::TryLockError::WouldBlock)) {
             if !may_wait() {
-                return Err(refused("could not acquire its lock".into()));
+                return Err(failed("cannot lock", &file)(
+                    io::ErrorKind::WouldBlock.into(),
+                ));
             }
         }
         discard_cache(&existing).map_err(failed("cannot sync", &file))?;

@@ -79,7 +79,7 @@ impl Stage {
         let Some(room) = state
             .rooms
             .get(name)
-            .filter(|_| state.has_clients_in_room(name))
+            .filter(|room| room.nodes().next().is_some())
         else {
             return Self::New;
         };
@@ -158,7 +158,15 @@ pub fn candidates(
     let colocates = colocate_up_to > 0
         && room.is_none_or(|room| is_small(state, room, joining.into(), colocate_up_to));
     let pressure = |node| pressure_of(node).unwrap_or_default();
-    let is_fit = |node| !(pressure(node).is_sick() || node == arrival.node && arrival.is_leaving);
+    let is_fit = |node| {
+        let has_room = room.is_some_and(|room| room.homes.contains_key(&node));
+        let is_unfit = if has_room {
+            pressure(node).drains_all()
+        } else {
+            pressure(node).is_sick()
+        };
+        !(is_unfit || node == arrival.node && arrival.is_leaving)
+    };
     if !colocates && !joining && is_fit(arrival.node) {
         return vec![arrival.node];
     }
@@ -322,13 +330,15 @@ mod tests {
             (Cause::Disk, Cause::Media, false, 16, 4),
             (Cause::Disk, Cause::Media, false, 0, 4),
             (Cause::Disk, Cause::Disk, false, 16, 1),
+            (Cause::UdpPort, Cause::Media, false, 16, 1),
         ] {
             let pressure_of = |node: NodeId| match node.0 {
                 1 => Some(Pressure::new(100, home)),
                 4 if others == Cause::Media => Some(Pressure::new(10, others)),
                 _ => Some(Pressure::new(100, others)),
             };
-            let (room, identity) = ("room".into(), "p0".into());
+            let room = "room".into();
+            let identity = "p0".into();
             let arrival = Arrival {
                 node: NodeId(1),
                 room: &room,

@@ -170,6 +170,12 @@ impl Pressure {
     pub const fn is_sick(self) -> bool {
         self.cause.is_fault() && self.percent >= MAX
     }
+
+    /// Whether all rooms should leave. Silent clients alone can make the UDP port look blocked, so that moves only them.
+    #[must_use]
+    pub fn drains_all(self) -> bool {
+        self.is_sick() && self.cause != Cause::UdpPort
+    }
 }
 
 /// A node's configured limits. A limit of 0 is off.
@@ -188,7 +194,7 @@ pub struct Limits {
 /// What the operating system allows the process, and how much of that it uses.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct Resources {
-    /// The total CPU time of the cgroup with the lowest quota, and that quota in cores.
+    /// The process's total CPU time, and its cgroups' lowest quota in cores. What others use of it shows as waiting time.
     pub cpu: Option<(Duration, f64)>,
     /// The used bytes and the limit of the cgroup with the least free memory. Reclaimable memory is not used.
     pub memory: Option<(u64, u64)>,
@@ -267,7 +273,11 @@ impl Gauge {
 
     /// Records what the operating system reports.
     pub fn sample_resources(&mut self, now: Instant, resources: Resources) {
-        let quota = resources.cpu.filter(|_| self.limits.shard_load_percent > 0);
+        let quota = if self.limits.shard_load_percent > 0 {
+            resources.cpu
+        } else {
+            None
+        };
         let used = quota.map_or(0, |(used, cores)| {
             let rate = self
                 .cpu_time

@@ -3,7 +3,7 @@
 //! The node asks a room's clients to resume, and passes their resumes on ([`crate::placement`]). It serves each
 //! client until another node has taken over. `node/control/rebalance.rs` calls [`Plan`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotilla_model::State;
@@ -11,7 +11,7 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
 
-use crate::pressure::{OVERLOADED, Pressure, SPARE};
+use crate::pressure::{Cause, MAX, OVERLOADED, Pressure, SPARE};
 
 /// Interval between two calls of [`Plan::pick`].
 pub const STEP: Duration = Duration::from_secs(1);
@@ -67,6 +67,31 @@ pub struct Plan {
     requested: BTreeMap<RoomName, Instant>,
     /// The rooms that have come from a serving node.
     arrived: BTreeMap<RoomName, Instant>,
+}
+
+/// Returns the pressures by which rooms are moved and placed. `reported` is `None` for an unreachable node.
+///
+/// A move needs a commit, and a client that was asked to resume in vain loses its call. So all nodes count as
+/// equally overloaded unless a majority of the `voters` is reachable and can write.
+pub fn pressures<F: Fn(NodeId) -> Option<Pressure> + Copy>(
+    voters: &BTreeSet<NodeId>,
+    reported: F,
+) -> impl Fn(NodeId) -> Option<Pressure> + Copy + use<F> {
+    let can_write =
+        |own: Pressure| !(own.is_sick() && matches!(own.cause, Cause::Disk | Cause::Log));
+    let writers = voters
+        .iter()
+        .filter(|voter| reported(**voter).is_some_and(can_write));
+    let can_commit = writers.count() > voters.len() / 2;
+    move |node| {
+        reported(node).map(|own| {
+            if can_commit {
+                own
+            } else {
+                Pressure::new(MAX, Cause::Commits)
+            }
+        })
+    }
 }
 
 /// Returns the serving peers of `node` that can take rooms for this `reason`. `pressure_of` is `None` for an unreachable node.
@@ -172,8 +197,11 @@ impl Plan {
             Reason::Sickness => (SICK_FOR, self.pace.drain_per_second, usize::MAX),
         };
         let mut chosen = Vec::new();
-        for name in rooms.iter().filter(|_| now >= since + after) {
-            if rooms_left == 0 || self.debt + chosen.len() >= per_second as usize {
+        for name in rooms {
+            if now < since + after
+                || rooms_left == 0
+                || self.debt + chosen.len() >= per_second as usize
+            {
                 break;
             }
             let stays = match reason {
@@ -214,7 +242,6 @@ mod tests {
 
     use super::*;
     use crate::fixture::World;
-    use crate::pressure::Cause;
 
     const PACE: Pace = Pace {
         per_second: 10,
@@ -258,6 +285,23 @@ mod tests {
             assert_eq!(
                 plan.is_leaving(Instant::now(), &"r".into()),
                 !expected.is_empty()
+            );
+        }
+    }
+
+    #[test]
+    fn no_room_moves_unless_a_majority_can_commit() {
+        let mut world = World::new();
+        world.apply(Command::PutNode(fixture::node(3)));
+        let sick = Some(Pressure::new(MAX, Cause::Disk));
+        let idle = Some(Pressure::default());
+        for (second, expected) in [(idle, 2), (sick, 0), (None, 0)] {
+            let pressure_of = pressures(&[1, 2, 3].map(NodeId).into(), |node| {
+                [sick, second, idle][node.0 as usize - 1]
+            });
+            assert_eq!(
+                targets(&world.state, NodeId(1), Reason::Sickness, pressure_of).count(),
+                expected
             );
         }
     }

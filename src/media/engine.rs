@@ -376,7 +376,7 @@ impl Engine {
         peer.map_or(0, |peer| std::mem::take(&mut peer.received))
     }
 
-    /// Sets whether a peer's RTP is discarded before decryption. Its connection and data channels go on.
+    /// Sets whether a peer's RTP is discarded before decryption. Its connection and data channels continue.
     pub fn set_paused(&mut self, peer: PeerId, is_paused: bool) {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.is_paused = is_paused;

@@ -6,11 +6,11 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
-use flotilla_control::pressure::Gauge;
 use flotilla_control::pressure::backlog::Backlog;
-use flotilla_control::rebalance::Plan;
+use flotilla_control::pressure::{Gauge, Pressure};
+use flotilla_control::rebalance::{Plan, pressures};
 use flotilla_model::command::Command;
-use flotilla_model::id::UnixMillis;
+use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_raft::Group;
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
@@ -170,6 +170,13 @@ impl Sessions {
 
     pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`pressures`].
+    pub(crate) fn pressures(&self) -> impl Fn(NodeId) -> Option<Pressure> + Copy {
+        pressures(&self.group.voters().1, move |node| {
+            self.hub.mesh().pressure_of(node)
+        })
     }
 
     pub(crate) fn gauge(&self) -> MutexGuard<'_, Gauge> {

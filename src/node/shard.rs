@@ -533,8 +533,9 @@ impl Shard {
             self.flush(engine);
             self.dispatch_events(engine);
             let read_at = self.pause.next_read(now, count, || engine.has_relays());
+            let has_more = std::mem::take(&mut self.load.has_more);
             // The timers wait too, because each would be a wakeup.
-            let until = if self.load.saves_cpu() && count < BATCH_MAX {
+            let until = if self.load.saves_cpu() && count < BATCH_MAX && !has_more {
                 now + SAVING_PAUSE
             } else {
                 read_at.min(self.poll_at.unwrap_or(read_at))
@@ -577,7 +578,7 @@ impl Shard {
                     }
                 }
                 Ok(ShardCommand::Attach(session, subject, inbox)) => {
-                    let (room, sid) = (subject.room.clone(), subject.sid.clone());
+                    let Subject { room, sid, .. } = (*subject).clone();
                     self.sessions.insert(session, Attached { room, sid, inbox });
                     self.report(Change::Began(session, subject));
                 }
@@ -647,6 +648,7 @@ impl Shard {
             }
         }
         // More commands may be queued, so poll the socket without sleeping.
+        self.load.has_more = true;
         self.socket.wake_self();
         true
     }
@@ -803,6 +805,7 @@ impl Shard {
         let by_connections =
             std::iter::once_with(|| self.connections.send_while(now, queue, &may_send));
         for sent in by_udp.chain(by_connections) {
+            self.load.datagrams += sent.sent as u64;
             self.metrics.datagrams_sent.inc_by(sent.sent as u64);
             self.metrics.send_calls.inc_by(sent.calls as u64);
             if sent.dropped > 0 {

@@ -682,10 +682,10 @@ impl World {
         let mut asked = 0;
         // The simulator has no CPU, so three participants overload a node.
         let pressure_of = |node| Pressure::new(30 * state.participants_at(node), Cause::Media);
-        let rooms = state
-            .rooms_at(NodeId(id))
-            .filter(|_| pressure_of(NodeId(id)).percent >= OVERLOADED);
-        let rooms: Vec<_> = rooms.map(|room| room.name.clone()).collect();
+        let mut rooms = Vec::new();
+        if pressure_of(NodeId(id)).percent >= OVERLOADED {
+            rooms.extend(state.rooms_at(NodeId(id)).map(|room| room.name.clone()));
+        }
         let need = (Reason::Load, &rooms[..]);
         for chosen in process
             .rebalance

@@ -78,11 +78,14 @@ impl ShardMeter {
         let count = window
             .saturating_sub(wait.max(busy))
             .div_duration_f64(WINDOW) as usize;
-        for _ in 0..count.clamp(1, SAMPLES) {
+        for earlier in (0..count.clamp(1, SAMPLES)).rev() {
             self.busy_samples
                 .push((100.0 * busy.div_duration_f64(window)) as u32);
-            self.wait_samples
-                .push(scale(wait.as_millis() as u64, &WAIT));
+            self.wait_samples.push(if earlier > 0 {
+                0
+            } else {
+                scale(wait.as_millis() as u64, &WAIT)
+            });
         }
         if self.busy_max > 0 {
             let full = u64::from(self.busy_max);

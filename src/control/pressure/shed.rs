@@ -16,6 +16,8 @@ pub const INTERVAL: Duration = Duration::from_millis(500);
 const USUAL_PERIOD: Duration = Duration::from_secs(10);
 /// A room has grown if its cost exceeds its usual one by this factor.
 const GROWTH_MIN: f64 = 2.0;
+/// No room pauses unless all growth is this share of the load.
+const GROWTH_SHARE_MIN: f64 = 0.05;
 /// The upper video layers return after this long below [`FULL`].
 const LAYERS_RETURN_AFTER: Duration = Duration::from_secs(10);
 /// Paused rooms continue below this pressure.
@@ -36,7 +38,6 @@ pub struct Traffic {
 struct Room {
     /// The order of arrival.
     number: u64,
-    datagrams: u32,
     /// Datagrams times sessions, per second.
     cost: f64,
     /// The moving average of `cost`, from before the overload.
@@ -87,7 +88,7 @@ impl Shedder {
     }
 
     /// Takes the `traffic` of all rooms, and decides. `percent` and `is_failing` come from the thread's meter.
-    /// `datagrams` counts all that the thread has read from clients since the last call, valid or not.
+    /// `datagrams` counts all that the thread has read or sent since the last call, on any path.
     pub fn update(
         &mut self,
         now: Instant,
@@ -100,13 +101,11 @@ impl Shedder {
         for (name, traffic) in traffic {
             let room = self.rooms.entry((*name).clone()).or_insert_with(|| Room {
                 number: self.arrivals,
-                datagrams: 0,
                 cost: 0.0,
                 usual: 0.0,
                 paused_until: None,
                 next_pause: PAUSE.0,
             });
-            room.datagrams = traffic.datagrams;
             room.cost = f64::from(traffic.datagrams) * f64::from(traffic.sessions)
                 / elapsed.max(INTERVAL).as_secs_f64();
             if percent < OVERLOADED && room.paused_until.is_none() {
@@ -120,27 +119,24 @@ impl Shedder {
         }
         self.lowest_layers_until.take_if(|until| *until <= now);
         if is_failing {
-            self.pause(now, datagrams);
+            self.pause(now, datagrams as f64 / elapsed.max(INTERVAL).as_secs_f64());
         } else if percent < CONTINUE_BELOW && now >= self.changed_at + PAUSE.0 {
             self.continue_some(now);
         }
     }
 
     /// Pauses the rooms that have grown most, until they make up half of all growth.
-    fn pause(&mut self, now: Instant, datagrams: u64) {
+    fn pause(&mut self, now: Instant, datagrams_per_second: f64) {
         let mut running: Vec<_> = (self.rooms.values_mut())
             .filter(|room| room.paused_until.is_none())
             .collect();
-        // If most datagrams are discarded anyway, a flood is the cause, and no further pause would end it.
-        if 2 * running
-            .iter()
-            .map(|room| u64::from(room.datagrams))
-            .sum::<u64>()
-            < datagrams
-        {
+        let cost: f64 = running.iter().map(|room| room.cost).sum();
+        let growth: f64 = running.iter().map(|room| room.growth()).sum();
+        // Otherwise the cause is a flood, a relay, a paused room or the machine, and no further pause would end it.
+        if cost < datagrams_per_second / 2.0 || growth < GROWTH_SHARE_MIN * cost {
             return;
         }
-        let mut excess = running.iter().map(|room| room.growth()).sum::<f64>() / 2.0;
+        let mut excess = growth / 2.0;
         running.sort_by(|one, other| other.growth().total_cmp(&one.growth()));
         for room in running {
             if excess <= 0.0 {

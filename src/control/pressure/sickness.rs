@@ -1,6 +1,6 @@
 //! Decides whether this node is sick: it answers pings, but cannot serve calls well.
 //!
-//! No client can cause a sign for others. Packet loss is measured between nodes, and a single
+//! No client can cause a sign that moves another's room. Packet loss is measured between nodes, and a single
 //! datagram from any client proves that the UDP port works.
 
 use std::collections::VecDeque;
@@ -15,9 +15,9 @@ use crate::liveness::table::HealthFault;
 const HOLD: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(16 * 60));
 /// Time without a sign after which the next one is no repeat.
 const FORGET_AFTER: Duration = Duration::from_secs(30 * 60);
-/// Period over which the loss of probes is judged.
+/// Period over which the loss of probes is measured.
 const LOSS_WINDOW: Duration = Duration::from_secs(6);
-/// Probes per link that a judgement needs.
+/// Probes per link that a decision needs.
 const PROBES_MIN: u64 = 40;
 /// Gaps per 100 probes that count as loss. A probe and its answer can both be lost, so this is 4 % each way.
 const GAPS_PERCENT: u64 = 8;

@@ -51,7 +51,7 @@ fn media_thread_has_pressure_when_it_is_busy_or_its_datagrams_wait() {
 #[test]
 fn stall_raises_no_pressure_and_an_idle_thread_loses_it() {
     let steady = [(100, 1, 1); 30];
-    for stall in [(9000, 0, 9000), (9000, 9000, 1)] {
+    for stall in [(9000, 0, 9000), (9000, 9000, 1), (2250, 0, 250)] {
         let steps = steady
             .into_iter()
             .chain([stall, (1, 1, 9000)])
@@ -185,7 +185,7 @@ impl Thread {
         thread
     }
 
-    /// Runs `updates` at a pressure, with these datagrams of each room and of nobody. Returns the paused rooms.
+    /// Runs `updates` at a pressure, with these datagrams of each room and of no room. Returns the paused rooms.
     fn run(&mut self, updates: u32, percent: u32, rooms: &[u32], foreign: u32) -> Vec<usize> {
         let names: Vec<_> = (0..rooms.len())
             .map(|index| RoomName(index.to_string()))
@@ -195,7 +195,7 @@ impl Thread {
             sessions: 2,
         });
         let traffic: HashMap<_, _> = names.iter().zip(traffic).collect();
-        let all = rooms.iter().sum::<u32>() + foreign;
+        let all = 2 * rooms.iter().sum::<u32>() + foreign;
         for _ in 0..updates {
             self.now += INTERVAL;
             self.shedder
@@ -211,10 +211,11 @@ impl Thread {
 fn only_rooms_that_have_added_the_load_pause() {
     for (rooms, foreign, expected) in [
         (&[50, 50, 50, 50, 50, 50][..], 0, &[4, 5][..]),
-        // A running room floods, or an unknown sender does, while a new call begins.
+        // A running room floods, or an unknown sender or a relay does, while a new call begins.
         (&[50, 9000, 50, 50, 50], 0, &[1]),
         (&[50, 50, 50, 50, 50], 9000, &[]),
         (&[50, 50, 50, 60], 0, &[]),
+        (&[50, 50, 50, 50, 5], 0, &[]),
     ] {
         assert_eq!(
             Thread::with_running_calls().run(20, MAX, rooms, foreign),
@@ -290,7 +291,8 @@ fn node_is_sick_only_if_all_its_links_lose_packets_without_an_overflow() {
 
 #[test]
 fn one_client_that_is_heard_outweighs_any_number_of_silent_ones() {
-    let (mut sickness, mut now) = (Sickness::default(), Instant::now());
+    let mut sickness = Sickness::default();
+    let mut now = Instant::now();
     let mut run = |seconds, silent_rooms, unconnected_rooms, is_heard: bool| {
         observe(&mut sickness, &mut now, seconds, |step| Signs {
             client_datagrams: u64::from(is_heard) * (1 + step / 12),
@@ -316,7 +318,8 @@ fn one_client_that_is_heard_outweighs_any_number_of_silent_ones() {
 #[test]
 fn disk_fault_refuses_joins_only_while_it_lasts() {
     let now = Instant::now();
-    let (mut sickness, mut gauge) = (Sickness::default(), Gauge::new(now, LIMITS));
+    let mut sickness = Sickness::default();
+    let mut gauge = Gauge::new(now, LIMITS);
     assert_eq!(
         gauge.pressure(0),
         Pressure::default(),

@@ -16,7 +16,7 @@ use crate::wire::Wire;
 const MARK: u64 = 1 << 63;
 /// Number of links that are probed.
 const LINKS_MAX: usize = 4;
-/// How long probing goes on after the last loss.
+/// How long probing continues after the last loss.
 const DURATION: Duration = Duration::from_secs(5);
 
 /// The probes of one link.

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::any;
-use flotilla_control::pressure::Cause;
+use flotilla_control::pressure::Pressure;
 use flotilla_control::rebalance::{Reason, targets};
 use flotilla_model::cluster::NodeState;
 use flotilla_raft::Group;
@@ -158,10 +158,9 @@ pub(super) async fn was_removed(group: &Group) -> bool {
 async fn obstacle(shared: &Shared) -> Option<&'static str> {
     let state = shared.group.state();
     let own = state.nodes.get(&shared.node).map(|own| own.state);
-    let pressure_of = |node| shared.mesh.pressure_of(node);
+    let pressure_of = shared.sessions.pressures();
     // A node whose UDP port is blocked still passes clients on. If all nodes are sick, all stay ready.
-    let is_sick = pressure_of(shared.node)
-        .is_some_and(|own| own.is_sick() && own.cause != Cause::UdpPort)
+    let is_sick = pressure_of(shared.node).is_some_and(Pressure::drains_all)
         && targets(&state, shared.node, Reason::Sickness, pressure_of)
             .next()
             .is_some();

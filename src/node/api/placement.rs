@@ -176,7 +176,7 @@ impl Shared {
         let colocates =
             connect.claims.viewer.is_none() && !request.uri.path().ends_with("/validate");
         let up_to = self.config.services.colocate_up_to * u32::from(colocates);
-        let pressure_of = |node| self.mesh.pressure_of(node);
+        let pressure_of = self.sessions.pressures();
         let mut nodes = candidates(&self.group.state(), arrival, up_to, pressure_of);
         if let Some(home) = required_home.filter(|home| !is_leaving || *home != self.node) {
             nodes.retain(|node| *node != home);

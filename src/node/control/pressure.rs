@@ -116,11 +116,18 @@ fn signs(node: &Sessions, check: &mut HealthCheck, now: Instant) -> Signs {
         signs.unconnected_rooms += report.unconnected_rooms;
     }
     let state = node.group.state();
+    // A flooded peer loses probes in its own socket.
+    let is_witness = |peer: Pressure| peer.percent < OVERLOADED || peer.cause.is_fault();
     signs.probes.retain(|link| {
         state
             .nodes
             .get(&link.node)
             .is_some_and(|peer| peer.state == NodeState::Serving)
+            && node
+                .hub
+                .mesh()
+                .reported_pressure(link.node)
+                .is_none_or(is_witness)
     });
     signs
 }
@@ -168,7 +175,9 @@ impl SessionWait {
             .take()
             .and_then(|(_, task)| task.now_or_never()?.ok());
         // An idle node saves the wakeup.
-        if let Some(runtime) = node.runtime.get().filter(|_| sessions > 0) {
+        if sessions > 0
+            && let Some(runtime) = node.runtime.get()
+        {
             let since = Instant::now();
             self.0 = Some((since, runtime.spawn(async move { since.elapsed() })));
         }

@@ -20,7 +20,6 @@ use crate::shard::load::LoadReport;
 /// Runs until the task is dropped. `drain_others` moves viewers and forwarded connections.
 pub async fn watch(node: Arc<Sessions>, drain_others: impl Fn()) {
     let id = node.config.node;
-    let pressure_of = |peer| node.hub.mesh().pressure_of(peer);
     let of_shards = |rooms: fn(&LoadReport) -> &[RoomName]| {
         let shards = node.shards.handles().iter();
         Vec::from_iter(shards.flat_map(|shard| rooms(&shard.load().report()).to_vec()))
@@ -31,6 +30,7 @@ pub async fn watch(node: Arc<Sessions>, drain_others: impl Fn()) {
         // The planned time keeps the steps whole seconds apart.
         let now = step.tick().await.into_std().max(Instant::now() - STEP / 2);
         let state = node.group.state();
+        let pressure_of = node.pressures();
         let own = pressure_of(id).unwrap_or_default();
         // Such a node still serves clients on TCP, and reaches the other nodes.
         let lacks_udp = own.cause == Cause::UdpPort;

@@ -208,8 +208,8 @@ async fn flood_on_a_narrow_link_does_not_delay_the_receive_log_of_another_room()
     tokio::spawn(async move {
         while let Ok((near, _)) = narrow.accept().await {
             let far = TcpStream::connect(&target).await.expect("listens");
-            let ((mut from_near, mut to_near), (mut from_far, mut to_far)) =
-                (near.into_split(), far.into_split());
+            let (mut from_near, mut to_near) = near.into_split();
+            let (mut from_far, mut to_far) = far.into_split();
             tokio::spawn(async move { tokio::io::copy(&mut from_far, &mut to_near).await });
             tokio::spawn(async move {
                 let mut buffer = vec![0; 10_000];
@@ -253,7 +253,8 @@ async fn flood_on_a_narrow_link_does_not_delay_the_receive_log_of_another_room()
 async fn large_receive_logs_follow_the_other_replies_of_a_batch_of_claims() {
     let receiver = TestNode::new(2).await;
     let channel = channels(SECRET).get(&receiver.address, Lane::Mesh);
-    let (channel, queue) = (channel.expect("an address"), ClaimQueue::default());
+    let channel = channel.expect("an address");
+    let queue = ClaimQueue::default();
     let claim = |epoch| {
         let request = proto::ClaimRequest {
             epoch,
@@ -261,7 +262,8 @@ async fn large_receive_logs_follow_the_other_replies_of_a_batch_of_claims() {
         };
         queue.send(channel.clone(), request, Duration::from_secs(60))
     };
-    let (mut large, small) = (claim(3_000_000), claim(100));
+    let mut large = claim(3_000_000);
+    let small = claim(100);
     assert_eq!(small.await.expect("a reply").logs[0].log.len(), 100);
     assert!(large.try_recv().is_err());
     assert_eq!(large.await.expect("a reply").logs[0].log.len(), 3_000_000);

@@ -99,8 +99,8 @@ impl Sessions {
     pub fn serving_home(&self, connect: &Connect) -> Option<NodeId> {
         let home = self.find_here(connect)?.home;
         let is_serving = self.group.state().nodes.get(&home)?.state == NodeState::Serving;
-        let pressure = self.hub.mesh().pressure_of(home)?;
-        (is_serving && !pressure.is_sick()).then_some(home)
+        let pressure = self.pressures()(home)?;
+        (is_serving && !pressure.drains_all()).then_some(home)
     }
 
     fn has_lost_its_home(&self, participant: &Participant) -> bool {

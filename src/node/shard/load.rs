@@ -75,6 +75,10 @@ pub(super) struct Load {
     pub(super) wait: Duration,
     /// UDP datagrams from clients since the last report, and how many of them were too late.
     pub(super) client_datagrams: (u64, u64),
+    /// All datagrams that were read or sent since the last report.
+    pub(super) datagrams: u64,
+    /// Whether this iteration has left commands or connections for lack of time.
+    pub(super) has_more: bool,
 }
 
 impl Load {
@@ -85,6 +89,8 @@ impl Load {
             shared,
             wait: Duration::ZERO,
             client_datagrams: (0, 0),
+            datagrams: 0,
+            has_more: false,
         }
     }
 
@@ -102,6 +108,7 @@ impl Shard {
         datagrams: usize,
         engine: &mut Engine,
     ) {
+        self.load.datagrams += datagrams as u64;
         let Load {
             meter,
             shared,
@@ -116,7 +123,8 @@ impl Shard {
             if self.load.shedder.is_due(now) {
                 let (datagrams, late) = std::mem::take(&mut self.load.client_datagrams);
                 self.metrics.datagrams_late.inc_by(late);
-                self.shed(now, datagrams - late, engine);
+                let all = std::mem::take(&mut self.load.datagrams);
+                self.shed(now, all.saturating_sub(late), engine);
                 self.report_load(datagrams, engine);
             }
         }
@@ -132,7 +140,8 @@ impl Shard {
                 traffic.datagrams = traffic.datagrams.saturating_add(engine.take_received(peer));
             }
         }
-        let (before, had_lowest_layers) = (shedder.paused(), shedder.has_lowest_layers());
+        let before = shedder.paused();
+        let had_lowest_layers = shedder.has_lowest_layers();
         shedder.update(
             now,
             (meter.percent(), meter.is_failing()),

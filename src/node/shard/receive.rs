@@ -53,6 +53,7 @@ impl Shard {
         let mut begun = None;
         for _ in 0..self.connections.readable() {
             if begun.get_or_insert_with(Instant::now).elapsed() > CONNECTIONS_TIME {
+                self.load.has_more = true;
                 break;
             }
             self.connections.read_next(now, &mut |from, node, bytes| {

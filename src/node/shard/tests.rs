@@ -99,7 +99,7 @@ fn cpu_throttled_shard_without_a_lease_sends_while_its_clients_packets_are_fresh
     for step in 1..100 {
         let now = start + step * PERIOD;
         fenced.record_delay(now, PERIOD);
-        // The client stops after 5 s, and the shard goes on reading its old packets.
+        // The client stops after 5 s, and the shard continues to read its old packets.
         fenced.record_packet(start + (step - 1).min(50) * PERIOD, client);
         assert_eq!(fenced.may_send_to(now, client), step <= 80, "{step}");
     }

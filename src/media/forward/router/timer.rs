@@ -174,7 +174,7 @@ impl Router {
             for (_, track) in &mut self.tracks {
                 track.send_overdue_reports(now, wire);
             }
-            // One shard is enough to judge the node's network.
+            // One shard is enough to measure the node's network.
             if self.config.shard == 0 {
                 self.link_probes.tick(now, &mut self.links, wire);
             }

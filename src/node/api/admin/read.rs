@@ -30,8 +30,10 @@ const NO_QUORUM: &str = "reaches no leader with a majority of the voters, so the
 impl AdminService {
     fn pressure_of(&self, node: NodeId) -> Option<Pressure> {
         let mesh = &self.context.mesh;
+        if mesh.is_unreachable(node) {
+            return None;
+        }
         mesh.reported_pressure(node)
-            .filter(|_| !mesh.is_unreachable(node))
     }
 
     pub(super) async fn status(&self) -> proto::GetStatusResponse {

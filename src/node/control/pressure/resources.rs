@@ -16,14 +16,18 @@ const UNLIMITED: u64 = 1 << 60;
 /// Returns what can be read. Blocks.
 pub(super) fn read(data_dir: &Path) -> Resources {
     let membership = read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let (cores, memory) = read_cgroups(Path::new("/sys/fs/cgroup"), &membership);
     Resources {
+        cpu: cores.and_then(|cores| Some((cpu_time()?, cores))),
+        memory,
         disk_free: free_bytes(data_dir),
-        ..read_cgroups(Path::new("/sys/fs/cgroup"), &membership)
     }
 }
 
+/// Returns the lowest CPU quota, and [`Resources::memory`].
+///
 /// `membership` has lines of the form `id:controllers:path`. The line of version 2 has no controllers.
-fn read_cgroups(root: &Path, membership: &str) -> Resources {
+fn read_cgroups(root: &Path, membership: &str) -> (Option<f64>, Option<(u64, u64)>) {
     let path_of = |controller: &str| {
         membership.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -38,29 +42,27 @@ fn read_cgroups(root: &Path, membership: &str) -> Resources {
             None => ("", path_of("")),
         };
         let paths = path.into_iter().flat_map(Path::ancestors);
-        paths.map(move |path| (root.join(mount).join(path), path))
+        paths.map(move |path| root.join(mount).join(path))
     };
-    let quotas =
-        ancestors("cpu").filter_map(|(folder, path)| Some((cpu_quota(&folder)?, folder, path)));
-    let cpu = quotas.min_by(|one, other| one.0.total_cmp(&other.0));
-    let cpu = cpu.and_then(|(cores, folder, path)| {
-        let v2 = field(
-            &read_to_string(folder.join("cpu.stat")).unwrap_or_default(),
-            "usage_usec",
-        );
-        let v1 = || number(root.join("cpuacct").join(path).join("cpuacct.usage"));
-        Some((
-            v2.map(Duration::from_micros)
-                .or_else(|| v1().map(Duration::from_nanos))?,
-            cores,
-        ))
-    });
-    let memory = ancestors("memory").filter_map(|(folder, _)| memory(&folder));
-    Resources {
-        cpu,
-        memory: memory.min_by_key(|(used, limit)| limit.saturating_sub(*used)),
-        disk_free: None,
-    }
+    let quotas = ancestors("cpu").filter_map(|folder| cpu_quota(&folder));
+    let memory = ancestors("memory").filter_map(|folder| memory(&folder));
+    (
+        quotas.reduce(f64::min),
+        memory.min_by_key(|(used, limit)| limit.saturating_sub(*used)),
+    )
+}
+
+#[expect(unsafe_code, reason = "the standard library has no call for it")]
+fn cpu_time() -> Option<Duration> {
+    // SAFETY: the struct has only integers, and outlives the call.
+    let time = unsafe {
+        let mut time: libc::timespec = std::mem::zeroed();
+        (libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) == 0).then_some(time)?
+    };
+    Some(Duration::new(
+        time.tv_sec.try_into().ok()?,
+        time.tv_nsec.try_into().ok()?,
+    ))
 }
 
 /// Returns the quota in cores.
@@ -137,7 +139,7 @@ fn free_bytes(path: &Path) -> Option<u64> {
         disk.f_bavail
     };
     let bytes = u128::from(blocks) * u128::from(disk.f_frsize);
-    u64::try_from(bytes).ok().filter(|_| disk.f_blocks > 0)
+    (disk.f_blocks > 0).then_some(u64::try_from(bytes).ok()?)
 }
 
 #[cfg(test)]
@@ -150,7 +152,6 @@ mod tests {
             ("cpu/pod/box/cpu.cfs_quota_us", "-1\n"),
             ("cpu/pod/cpu.cfs_quota_us", "50000\n"),
             ("cpu/pod/cpu.cfs_period_us", "100000\n"),
-            ("cpuacct/pod/cpuacct.usage", "2000000000\n"),
             (
                 "memory/pod/box/memory.limit_in_bytes",
                 "9223372036854771712\n",
@@ -164,7 +165,6 @@ mod tests {
         let v2 = [
             ("pod/box/cpu.max", "max 100000\n"),
             ("pod/cpu.max", "50000 100000\n"),
-            ("pod/cpu.stat", "usage_usec 2000000\nuser_usec 1\n"),
             ("cpu.max", "400000 100000\n"),
             ("pod/box/memory.max", "1000\n"),
             ("pod/box/memory.high", "max\n"),
@@ -180,16 +180,15 @@ mod tests {
             ("0::/pod/box\n", &v2),
         ] {
             let root = tempfile::tempdir().expect("a folder");
-            assert_eq!(read_cgroups(root.path(), membership), Resources::default());
+            assert_eq!(read_cgroups(root.path(), membership), (None, None));
             for (name, text) in files {
                 let path = root.path().join(name);
                 std::fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
                 std::fs::write(path, text).expect("a file");
             }
-            let Resources { cpu, memory, .. } = read_cgroups(root.path(), membership);
             assert_eq!(
-                (cpu, memory),
-                (Some((Duration::from_secs(2), 0.5)), Some((300, 1000))),
+                read_cgroups(root.path(), membership),
+                (Some(0.5), Some((300, 1000))),
                 "{membership}"
             );
         }

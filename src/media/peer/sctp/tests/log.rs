@@ -217,6 +217,8 @@ proptest! {
             link.outage(ms(outage));
             link.accept();
         }
+        // A slow standby would let only one chunk through in each of its delays.
+        link.standby.delay = ms(3);
         link.run_for(3 * TIMEOUT);
         let mut first = Vec::new();
         for (_, message) in link.received.iter().filter(|(channel, _)| !channel.is_lossy()) {
