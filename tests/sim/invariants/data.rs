@@ -6,7 +6,7 @@
 //! - Nodes buffer messages for a disconnected client for only twenty seconds.
 //! - A previous home that was paused may deliver an old message to a client that has just joined.
 //! - A message is lost if all nodes that hold it crash, or some crash and the others are cut off. That takes two nodes, or one if there was
-//!   no quorum when it was sent.
+//!   no quorum when it was sent. It is also lost if at least two nodes hold it, and all are cut off and declared lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +44,10 @@ struct Copies {
     enough: bool,
     /// Whether a node has crashed with its copy.
     has_crashed: bool,
+    /// Holders that the log has declared lost since they received the message.
+    declared_lost: BTreeSet<u64>,
+    /// Whether all holders, and at least two, were once cut off and declared lost.
+    have_failed_together: bool,
     sent: Time,
     /// The state revision that the sender's home had applied when it forwarded the message to other
     /// nodes.
@@ -56,13 +60,26 @@ impl Copies {
         self.enough |= self.holders.len() >= 2;
     }
 
+    /// With four nodes or more, a home and its standby can both be on the side without a quorum.
+    /// The others then stop waiting for the message, so a copy that arrives later is too late.
+    fn note_declared_lost(&mut self, context: &Context, node: u64) {
+        if self.holders.contains(&node) {
+            self.declared_lost.insert(node);
+            self.have_failed_together |= self.holders.len() >= 2
+                && self.declared_lost == self.holders
+                && self.were_all_cut_off(context);
+        }
+    }
+
+    fn were_all_cut_off(&self, context: &Context) -> bool {
+        self.holders
+            .iter()
+            .all(|node| context.last_cut[*node as usize] >= Some(self.sent))
+    }
+
     fn is_cut_off(&self, context: &Context) -> bool {
-        self.enough
-            && self.has_crashed
-            && self
-                .holders
-                .iter()
-                .all(|node| context.last_cut[*node as usize] >= Some(self.sent))
+        self.have_failed_together
+            || (self.enough && self.has_crashed && self.were_all_cut_off(context))
     }
 
     fn is_gone(&self) -> bool {
@@ -104,6 +121,11 @@ impl ExactlyOnce {
                 copies.add(*node);
                 if data.only.is_empty() {
                     copies.revision = Revision(data.revision);
+                }
+            }
+            Fact::DeclaredLost { node, .. } => {
+                for copies in self.messages.values_mut() {
+                    copies.note_declared_lost(context, *node);
                 }
             }
             // Discard the node's message copies when its process exits. Repeat this at startup,
