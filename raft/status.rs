@@ -204,7 +204,14 @@ fn members(metrics: &Metrics) -> Vec<MemberStatus> {
                 .heartbeat
                 .as_ref()
                 .and_then(|heartbeat| heartbeat.get(id)?.as_ref())
-                .map(|confirmed| confirmed.elapsed());
+                .map(|confirmed| {
+                    // A lone leader sends no heartbeats, so its own entry grows old.
+                    if *id == metrics.id {
+                        Duration::ZERO
+                    } else {
+                        confirmed.elapsed()
+                    }
+                });
             MemberStatus {
                 node: *id,
                 address: member.address.clone(),
