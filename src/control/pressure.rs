@@ -15,7 +15,10 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use quota::Quota;
+
 pub mod backlog;
+mod quota;
 pub mod shard;
 pub mod shed;
 pub mod sickness;
@@ -39,14 +42,6 @@ const SAMPLES: usize = 10;
 const SESSION_WAIT: [(u64, u32); 2] = [(0, 0), (250, FULL)];
 /// Period over which the byte rate is averaged, as in LiveKit.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
-/// Period over which the CPU time is averaged.
-const CPU_WINDOW: Duration = Duration::from_secs(2);
-/// Percent of its CPU quota from which a node saves CPU time, and below which it stops that.
-/// It then reads in larger batches, which about halves the cost of a call.
-const SAVING: (u64, u64) = (95, 35);
-/// The use of the quota in percent and its pressure, for a node that saves CPU time and for one that does not.
-const QUOTA_WHILE_SAVING: [(u64, u32); 2] = [(0, 0), (88, FULL)];
-const QUOTA: [(u64, u32); 2] = [(0, 0), (100, 40)];
 /// Free bytes of a memory limit at which a node is full, unless a fifth of the limit is less.
 const MEMORY_RESERVE: u64 = 256 << 20;
 /// Free bytes of the disk at which a node is full. The changes of running calls need them.
@@ -225,8 +220,7 @@ pub struct Gauge {
     session_waits: Median,
     /// The number of sessions that the measurements reflect, and when that was updated.
     measured_sessions: (f64, Instant),
-    cpu_time: Rate,
-    saving_since: Option<Instant>,
+    quota: Quota,
     bytes: Rate,
     /// The share of `limit.num_tracks` or `limit.bytes_per_sec`.
     traffic_percent: u32,
@@ -241,8 +235,7 @@ impl Gauge {
             percent: Default::default(),
             session_waits: Median::default(),
             measured_sessions: (0.0, now),
-            cpu_time: Rate::default(),
-            saving_since: None,
+            quota: Quota::default(),
             bytes: Rate::default(),
             traffic_percent: 0,
         }
@@ -278,21 +271,7 @@ impl Gauge {
         } else {
             None
         };
-        let used = quota.map_or(0, |(used, cores)| {
-            let rate = self
-                .cpu_time
-                .sample(now, used.as_micros() as u64, CPU_WINDOW);
-            (rate as f64 / cores / 1e4) as u64
-        });
-        if used >= SAVING.0 {
-            self.saving_since.get_or_insert(now);
-        } else if used < SAVING.1 {
-            self.saving_since = None;
-        }
-        let cpu = match self.saving_since {
-            Some(since) if now >= since + CPU_WINDOW => scale(used, &QUOTA_WHILE_SAVING),
-            _ => scale(used, &QUOTA),
-        };
+        self.quota.sample(now, quota);
         let memory = resources.memory.map_or(0, |(used, limit)| {
             let reserve = MEMORY_RESERVE.min(limit / 5);
             scale(
@@ -308,7 +287,7 @@ impl Gauge {
             let lacking = (8 * DISK_RESERVE).saturating_sub(free);
             scale(lacking, &[(0, 0), (7 * DISK_RESERVE, FULL)])
         });
-        self.set(Cause::CpuLimit, cpu);
+        self.set(Cause::CpuLimit, self.quota.percent());
         self.set(Cause::Memory, memory);
         self.set(Cause::DiskSpace, disk);
     }
@@ -326,11 +305,10 @@ impl Gauge {
         self.traffic_percent >= FULL
     }
 
-    /// Whether the media threads should read in large batches. The kernel would otherwise throttle the process,
-    /// which delays media more, and leaves signalling and Raft no time.
+    /// Returns how long the media threads should pause between reads, so that the node stays within its CPU quota.
     #[must_use]
-    pub const fn saves_cpu(&self) -> bool {
-        self.saving_since.is_some()
+    pub const fn read_pause(&self) -> Duration {
+        self.quota.read_pause()
     }
 
     /// Returns the figure of one cause.

@@ -81,8 +81,6 @@ const COMMAND_BATCH_MAX: usize = 512;
 /// Maximum time spent on commands between two socket polls. For scale, answering a large SDP offer
 /// takes 1 ms. A higher value delays media while many clients join.
 const COMMANDS_TIME: Duration = Duration::from_millis(2);
-/// Interval of the reads of a node that is at its CPU quota. It is one audio frame.
-const SAVING_PAUSE: Duration = Duration::from_millis(20);
 
 /// A command for a shard thread.
 pub enum ShardCommand {
@@ -286,7 +284,7 @@ impl Shards {
             let load = Arc::<SharedLoad>::default();
             let shard = Shard {
                 index,
-                pause: ReadPause::new(read_interval, Instant::now()),
+                pause: ReadPause::new(read_interval, sockets.main.capacity(), Instant::now()),
                 load: Load::new(Instant::now(), busy_max, load.clone()),
                 reports: sockets.reports.map(Reports::new),
                 socket: sockets.main,
@@ -534,9 +532,10 @@ impl Shard {
             self.dispatch_events(engine);
             let read_at = self.pause.next_read(now, count, || engine.has_relays());
             let has_more = std::mem::take(&mut self.load.has_more);
+            let at_quota = self.load.read_pause().min(self.pause.longest());
             // The timers wait too, because each would be a wakeup.
-            let until = if self.load.saves_cpu() && count < BATCH_MAX && !has_more {
-                now + SAVING_PAUSE
+            let until = if !at_quota.is_zero() && count < BATCH_MAX && !has_more {
+                now + at_quota
             } else {
                 read_at.min(self.poll_at.unwrap_or(read_at))
             };

@@ -102,16 +102,20 @@ fn resources_fill_a_node_at_their_reserves() {
 }
 
 #[test]
-fn node_at_its_cpu_quota_saves_cpu_time_before_it_is_full() {
+fn node_at_its_cpu_quota_reads_in_larger_batches_before_it_is_full() {
     let mut now = Instant::now();
     let mut gauge = Gauge::new(now, LIMITS);
     let mut used = Duration::ZERO;
-    for (percent, seconds, saves, pressure) in [
-        (90, 3, false, 36),
-        (100, 2, true, 40),
-        (44, 3, true, 35),
-        (88, 3, true, FULL),
-        (30, 3, false, 12),
+    for (percent, seconds, pause_ms, pressure) in [
+        (90, 3, 0, 36),
+        (100, 1, 20, 38),
+        (51, 3, 20, 33),
+        (90, 2, 40, SPARE),
+        (88, 3, 40, FULL),
+        (100, 4, 60, FULL),
+        (75, 4, 60, FULL),
+        (66, 4, 40, 52),
+        (20, 7, 0, 8),
     ] {
         for _ in 0..seconds {
             now += 1000 * MS;
@@ -125,8 +129,8 @@ fn node_at_its_cpu_quota_saves_cpu_time_before_it_is_full() {
             );
         }
         assert_eq!(
-            (gauge.saves_cpu(), gauge.admission(0, 0).percent),
-            (saves, pressure),
+            (gauge.read_pause(), gauge.admission(0, 0).percent),
+            (pause_ms * MS, pressure),
             "{percent} %"
         );
     }

@@ -59,7 +59,7 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
         {
             gauge.sample_resources(now, resources);
             for shard in node.shards.handles() {
-                shard.load().set_saves_cpu(gauge.saves_cpu());
+                shard.load().set_read_pause(gauge.read_pause());
             }
         }
         gauge.sample(now, sample);

@@ -4,7 +4,7 @@
 //! The decision logic is in [`flotilla_control::pressure`].
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,7 @@ pub struct LoadReport {
 pub struct SharedLoad {
     percent: AtomicU32,
     busy_percent: AtomicU32,
-    saves_cpu: AtomicBool,
+    read_pause_ms: AtomicU32,
     report: Mutex<LoadReport>,
 }
 
@@ -55,9 +55,10 @@ impl SharedLoad {
         self.busy_percent.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the shard reads in large batches, because the node is at its CPU quota.
-    pub fn set_saves_cpu(&self, saves_cpu: bool) {
-        self.saves_cpu.store(saves_cpu, Ordering::Relaxed);
+    /// Sets how long the shard pauses between reads, because the node is at its CPU quota.
+    pub fn set_read_pause(&self, pause: Duration) {
+        self.read_pause_ms
+            .store(pause.as_millis() as u32, Ordering::Relaxed);
     }
 
     /// Returns the last report. The shard waits while the guard lives.
@@ -94,8 +95,8 @@ impl Load {
         }
     }
 
-    pub(super) fn saves_cpu(&self) -> bool {
-        self.shared.saves_cpu.load(Ordering::Relaxed)
+    pub(super) fn read_pause(&self) -> Duration {
+        Duration::from_millis(self.shared.read_pause_ms.load(Ordering::Relaxed).into())
     }
 }
 

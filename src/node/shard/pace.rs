@@ -16,18 +16,28 @@ const BATCH_LARGE: usize = 64;
 pub(super) struct ReadPause {
     configured: Duration,
     current: Duration,
+    /// The datagrams that the socket's buffer holds.
+    capacity: usize,
+    longest: Duration,
     window_start: Instant,
     datagrams: usize,
 }
 
 impl ReadPause {
-    pub(super) const fn new(configured: Duration, now: Instant) -> Self {
+    pub(super) const fn new(configured: Duration, capacity: usize, now: Instant) -> Self {
         Self {
             configured,
             current: Duration::ZERO,
+            capacity,
+            longest: Duration::ZERO,
             window_start: now,
             datagrams: 0,
         }
+    }
+
+    /// Returns the time in which datagrams fill half of the socket's buffer, at their recent rate.
+    pub(super) const fn longest(&self) -> Duration {
+        self.longest
     }
 
     /// Records a read of `count` datagrams at `now`. Returns the earliest time for the next read.
@@ -46,6 +56,8 @@ impl ReadPause {
                 true => self.configured,
                 false => Duration::ZERO,
             };
+            let share = self.capacity as f64 / (2 * self.datagrams.max(1)) as f64;
+            self.longest = (now - self.window_start).mul_f64(share);
             self.window_start = now;
             self.datagrams = 0;
         }
@@ -70,10 +82,20 @@ mod tests {
             (1, BATCH_LARGE, false, Duration::ZERO),
         ] {
             let start = Instant::now();
-            let mut pause = ReadPause::new(2 * MS, start);
+            let mut pause = ReadPause::new(2 * MS, 100, start);
             let times = (0..300).map(|step| start + step * gap * MS);
             let pauses = times.map(|now| pause.next_read(now, count, || relays) - now);
             assert_eq!(pauses.max(), Some(expected));
         }
+    }
+
+    #[test]
+    fn longest_pause_fills_half_of_the_buffer() {
+        let start = Instant::now();
+        let mut pause = ReadPause::new(2 * MS, 200, start);
+        for step in 0..=10 {
+            pause.next_read(start + step * 10 * MS, 80, || false);
+        }
+        assert_eq!(pause.longest(), 25 * MS / 2);
     }
 }

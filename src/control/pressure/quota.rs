@@ -1,0 +1,88 @@
+//! The pressure of a CPU quota, and how long media threads pause between reads to stay within it.
+//!
+//! Each pause makes a call cheaper: more datagrams share a wakeup, and a client's packets share a send call.
+//! Without it, the kernel throttles the process. That delays media more, and leaves signalling and Raft no time.
+
+use std::time::{Duration, Instant};
+
+use super::{FULL, Rate, SPARE, scale};
+
+/// Period over which the CPU time is averaged. A level lasts at least this long.
+const WINDOW: Duration = Duration::from_secs(2);
+
+/// One length of the pause.
+struct Level {
+    pause: Duration,
+    /// The use of the quota in percent that this level covers. Outside it, a neighbouring level applies.
+    uses: std::ops::Range<u64>,
+    /// Points of that use, and their pressure.
+    pressure: [(u64, u32); 2],
+}
+
+/// The pauses are whole audio frames. No call is admitted for the last one: it absorbs a takeover.
+const LEVELS: [Level; 4] = [
+    Level {
+        pause: Duration::ZERO,
+        uses: 0..95,
+        pressure: [(0, 0), (100, 40)],
+    },
+    Level {
+        pause: Duration::from_millis(20),
+        uses: 35..85,
+        pressure: [(0, 0), (85, SPARE)],
+    },
+    Level {
+        pause: Duration::from_millis(40),
+        uses: 55..96,
+        pressure: [(0, 0), (88, FULL)],
+    },
+    Level {
+        pause: Duration::from_millis(60),
+        uses: 70..u64::MAX,
+        pressure: [(0, FULL), (100, FULL)],
+    },
+];
+
+/// Measures the use of a process's CPU quota.
+#[derive(Default, Debug)]
+pub(super) struct Quota {
+    cpu_time: Rate,
+    /// The index in [`LEVELS`].
+    level: usize,
+    /// When the measurements will reflect that level.
+    settles_at: Option<Instant>,
+    percent: u32,
+}
+
+impl Quota {
+    /// Records the process's total CPU time and its quota in cores, if it has one.
+    pub(super) fn sample(&mut self, now: Instant, cpu: Option<(Duration, f64)>) {
+        let Some((time, cores)) = cpu else {
+            *self = Self::default();
+            return;
+        };
+        let micros_per_second = self.cpu_time.sample(now, time.as_micros() as u64, WINDOW);
+        if self.settles_at.is_some_and(|at| now < at) {
+            return;
+        }
+        let used = (micros_per_second as f64 / cores / 1e4) as u64;
+        let level = &LEVELS[self.level];
+        self.percent = scale(used, &level.pressure);
+        if !level.uses.contains(&used) {
+            if used < level.uses.start {
+                self.level -= 1;
+            } else {
+                self.level += 1;
+            }
+            self.settles_at = Some(now + WINDOW);
+        }
+    }
+
+    pub(super) const fn percent(&self) -> u32 {
+        self.percent
+    }
+
+    pub(super) const fn read_pause(&self) -> Duration {
+        LEVELS[self.level].pause
+    }
+}
