@@ -14,7 +14,7 @@ use flotilla_model::room::Room;
 use flotilla_model::routing::weight;
 use thiserror::Error;
 
-use crate::pressure::{Cause, FULL, OVERLOADED, Pressure, SPARE};
+use crate::pressure::{Cause, FULL, OVERLOADED, PAUSING, Pressure, SPARE};
 
 /// Number of nodes that a client is offered to before the region counts as full.
 const CANDIDATES_MAX: usize = 8;
@@ -197,7 +197,7 @@ pub fn candidates(
             is_first,
             served.len(),
             // Few classes, so that nodes with slightly different figures still agree.
-            [SPARE, FULL].map(|level| pressure(node.id).percent < level),
+            [SPARE, FULL, PAUSING].map(|level| pressure(node.id).percent < level),
             standby == Some(node.id),
             weight(arrival.room.as_str(), node.id),
         )

@@ -29,6 +29,8 @@ mod tests;
 pub const SPARE: u32 = 55;
 /// From this pressure, a node takes no new room.
 pub const FULL: u32 = 70;
+/// Below this pressure, paused rooms continue, here or on another node. A thread that pauses rooms reports at least this.
+pub const PAUSING: u32 = 80;
 /// From this pressure, a node takes no third participant of a room either.
 pub const OVERLOADED: u32 = 90;
 /// From this pressure, a media thread forwards only the lowest video layers.
@@ -113,6 +115,15 @@ impl Cause {
             Self::PacketLoss => "packet_loss",
             Self::UdpPort => "udp_port",
         }
+    }
+
+    /// Whether this is a lack of CPU time.
+    #[must_use]
+    pub const fn is_cpu(self) -> bool {
+        matches!(
+            self,
+            Self::Media | Self::Sessions | Self::CpuLimit | Self::Commits
+        )
     }
 
     /// Whether this is a fault of the node, and not its load.
@@ -309,6 +320,25 @@ impl Gauge {
     #[must_use]
     pub const fn read_pause(&self) -> Duration {
         self.quota.read_pause()
+    }
+
+    /// Returns the least time between two restores or resumes, or `None` unless the node is near its CPU quota.
+    /// All at once, they would use up the quota, and the kernel would throttle the media threads too.
+    #[must_use]
+    pub fn turn_interval(&self) -> Option<Duration> {
+        self.quota.turn_interval()
+    }
+
+    /// Whether the media threads must pause rooms although they keep up, because they leave signalling too little of
+    /// the CPU quota. Clients would otherwise miss their pings, and their resumes would add to the load.
+    ///
+    /// That applies only if the region `has_lost_node`, so that a flood of requests alone pauses no room.
+    /// `blocks_turns` tells whether a restore or resume waits for the media threads.
+    #[must_use]
+    pub fn starves_signalling(&self, has_lost_node: bool, blocks_turns: bool) -> bool {
+        has_lost_node
+            && !self.read_pause().is_zero()
+            && (blocks_turns || self.of(Cause::Sessions).percent >= FULL)
     }
 
     /// Returns the figure of one cause.

@@ -11,7 +11,7 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
 
-use crate::pressure::{Cause, MAX, OVERLOADED, Pressure, SPARE};
+use crate::pressure::{Cause, FULL, MAX, OVERLOADED, PAUSING, Pressure, SPARE};
 
 /// Interval between two calls of [`Plan::pick`].
 pub const STEP: Duration = Duration::from_secs(1);
@@ -21,8 +21,8 @@ const SICK_FOR: Duration = Duration::from_secs(1);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a room that has moved here, or was asked in vain, is not moved for load.
 const SETTLE: Duration = Duration::from_secs(600);
-/// One step moves at most one of this many rooms for load, so that the pressures can follow.
-const ROOMS_PER_MOVE: usize = 20;
+/// At most one of this many rooms is on its way for load, so that the pressures can follow.
+const ROOMS_PER_MOVE: usize = 16;
 
 /// A participant selected to move to another node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -40,6 +40,8 @@ pub struct SelectedParticipant {
 pub enum Reason {
     /// A media thread is overloaded.
     Load,
+    /// They are paused. Even a full node serves them better.
+    Pause,
     /// The node is sick.
     Sickness,
 }
@@ -103,6 +105,14 @@ pub fn targets(
 ) -> impl Iterator<Item = NodeId> {
     let has_room = move |pressure: Pressure| match reason {
         Reason::Load => pressure.percent < SPARE,
+        Reason::Pause => {
+            pressure.percent
+                < if pressure.cause.is_cpu() {
+                    PAUSING
+                } else {
+                    FULL
+                }
+        }
         Reason::Sickness => pressure.percent < OVERLOADED && !pressure.cause.is_fault(),
     };
     let serving = state
@@ -177,8 +187,9 @@ impl Plan {
     ) -> Vec<SelectedParticipant> {
         self.requested.retain(|_, at| now < *at + SETTLE);
         self.arrived.retain(|_, at| now < *at + SETTLE);
+        let is_sick = reason == Reason::Sickness;
         if self.pace.per_second == 0
-            || reason == Reason::Load && rooms.is_empty()
+            || !is_sick && rooms.is_empty()
             || targets(state, self.node, reason, pressure_of)
                 .next()
                 .is_none()
@@ -186,13 +197,17 @@ impl Plan {
             self.since = None;
             return Vec::new();
         }
-        self.since.take_if(|(known, _)| *known != reason);
+        self.since
+            .take_if(|(known, _)| (*known == Reason::Sickness) != is_sick);
         let (_, since) = *self.since.get_or_insert((reason, now));
+        let on_their_way =
+            (state.rooms_at(self.node)).filter(|room| self.is_leaving(now, &room.name));
         let (after, per_second, mut rooms_left) = match reason {
-            Reason::Load => (
+            Reason::Load | Reason::Pause => (
                 self.pace.after,
                 self.pace.per_second,
-                1 + state.rooms_at(self.node).count() / ROOMS_PER_MOVE,
+                (1 + state.rooms_at(self.node).count() / ROOMS_PER_MOVE)
+                    .saturating_sub(on_their_way.count()),
             ),
             Reason::Sickness => (SICK_FOR, self.pace.drain_per_second, usize::MAX),
         };
@@ -205,7 +220,7 @@ impl Plan {
                 break;
             }
             let stays = match reason {
-                Reason::Load => {
+                Reason::Load | Reason::Pause => {
                     self.requested.contains_key(name) || self.arrived.contains_key(name)
                 }
                 Reason::Sickness => self.is_leaving(now, name),
@@ -267,10 +282,14 @@ mod tests {
         let mut world = World::new();
         world.join("b");
         world.apply(fixture::join("s", "c", 1));
+        // Room `r` never leaves, so room `s` waits for it unless the node is sick.
         for (reason, peer, expected) in [
-            (Reason::Load, Some((54, Cause::Media)), &[3, 3, 4][..]),
+            (Reason::Load, Some((54, Cause::Media)), &[3, 3][..]),
             (Reason::Load, Some((55, Cause::Media)), &[]),
             (Reason::Load, None, &[]),
+            (Reason::Pause, Some((70, Cause::CpuLimit)), &[3, 3]),
+            (Reason::Pause, Some((80, Cause::Media)), &[]),
+            (Reason::Pause, Some((70, Cause::Memory)), &[]),
             (Reason::Sickness, Some((80, Cause::Media)), &[1, 1, 1]),
             (Reason::Sickness, Some((100, Cause::Disk)), &[]),
             (Reason::Sickness, Some((70, Cause::Disk)), &[]),

@@ -4,9 +4,9 @@
 //! slices. Under a client flood, that wait reached 100 ms.
 
 /// Amount by which a media thread lowers its nice value. Each step gives it about 25% more CPU
-/// under contention, which leaves less for other threads such as Raft's.
+/// under contention. With five steps, Raft got too little of a small CPU quota, and leases expired.
 #[cfg(target_os = "linux")]
-const NICENESS_BOOST: i32 = 5;
+const NICENESS_BOOST: i32 = 3;
 /// Time slice of a media thread, in nanoseconds; the kernel's minimum. Since Linux 6.12, threads
 /// with shorter slices are scheduled first.
 #[cfg(target_os = "linux")]

@@ -69,6 +69,8 @@ pub struct Sessions {
     /// The control tasks update these two, and each join or resume reads them.
     gauge: Mutex<Gauge>,
     rebalance: Mutex<Plan>,
+    /// The earliest time of the next turn. Restores and resumes queue for this lock.
+    next_turn: tokio::sync::Mutex<Instant>,
 }
 
 /// A join that the cluster has accepted, before the client's WebSocket upgrade.
@@ -105,6 +107,7 @@ impl Sessions {
             backlog: Mutex::new(Backlog::new(Instant::now(), writes.commit_delay)),
             gauge: Mutex::new(gauge),
             rebalance: Mutex::new(rebalance),
+            next_turn: Instant::now().into(),
             api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
         })
     }

@@ -39,6 +39,12 @@ pub(crate) fn resumes_on_close(client: &Client) -> bool {
         || matches!(Sdk::try_from(client.sdk), Ok(Sdk::Android | Sdk::Flutter))
 }
 
+/// Whether the SDK repeats a resume that gets no response. Others join again.
+#[must_use]
+pub const fn repeats_resume(client: &ClientInfo) -> bool {
+    client.sdk == Sdk::Js as i32
+}
+
 /// Whether a client overlooks a WebSocket close frame, and notices only the end of a TCP connection without one.
 #[must_use]
 pub fn ignores_close_frame(client: &ClientInfo) -> bool {

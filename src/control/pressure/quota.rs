@@ -10,6 +10,9 @@ use super::{FULL, Rate, SPARE, scale};
 /// Period over which the CPU time is averaged. A level lasts at least this long.
 const WINDOW: Duration = Duration::from_secs(2);
 
+/// The interval between two restores or resumes on one core. Each takes up to 10 ms, and so less than half of it.
+const TURN_INTERVAL: Duration = Duration::from_millis(25);
+
 /// One length of the pause.
 struct Level {
     pause: Duration,
@@ -52,6 +55,7 @@ pub(super) struct Quota {
     /// When the measurements will reflect that level.
     settles_at: Option<Instant>,
     percent: u32,
+    cores: f64,
 }
 
 impl Quota {
@@ -61,6 +65,7 @@ impl Quota {
             *self = Self::default();
             return;
         };
+        self.cores = cores;
         let micros_per_second = self.cpu_time.sample(now, time.as_micros() as u64, WINDOW);
         if self.settles_at.is_some_and(|at| now < at) {
             return;
@@ -80,6 +85,10 @@ impl Quota {
 
     pub(super) const fn percent(&self) -> u32 {
         self.percent
+    }
+
+    pub(super) fn turn_interval(&self) -> Option<Duration> {
+        (self.level > 0).then(|| TURN_INTERVAL.div_f64(self.cores))
     }
 
     pub(super) const fn read_pause(&self) -> Duration {

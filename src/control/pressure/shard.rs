@@ -13,6 +13,8 @@ const WINDOW: Duration = Duration::from_millis(200);
 const WAIT: [(u64, u32); 4] = [(0, 0), (78, FULL), (100, OVERLOADED), (200, MAX)];
 /// This many bad samples in a row count before their median does.
 const LASTING: usize = 4;
+/// The pressure of a wait of 160 ms.
+const NEARLY_FAILING: u32 = 96;
 /// Datagrams that wait longer than this go before commands.
 const LATE: Duration = Duration::from_millis(120);
 /// Commands then still run after this many datagrams, or after [`COMMAND_DELAY_MAX`].
@@ -106,6 +108,12 @@ impl ShardMeter {
     #[must_use]
     pub const fn percent(&self) -> u32 {
         self.percent
+    }
+
+    /// Whether datagrams of the newest sample have waited so long that further work would make them too late.
+    #[must_use]
+    pub fn is_late(&self) -> bool {
+        self.busy_max > 0 && self.wait_samples.lowest_of_last(1) >= NEARLY_FAILING
     }
 
     /// Returns the share of the last two seconds in which the thread has worked.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::RoomName;
 
-use super::{DEGRADED, FULL, OVERLOADED};
+use super::{DEGRADED, FULL, OVERLOADED, PAUSING};
 
 /// Interval between two calls of [`Shedder::update`].
 pub const INTERVAL: Duration = Duration::from_millis(500);
@@ -20,8 +20,6 @@ const GROWTH_MIN: f64 = 2.0;
 const GROWTH_SHARE_MIN: f64 = 0.05;
 /// The upper video layers return after this long below [`FULL`].
 const LAYERS_RETURN_AFTER: Duration = Duration::from_secs(10);
-/// Paused rooms continue below this pressure.
-const CONTINUE_BELOW: u32 = 80;
 /// The shortest and the longest pause. Each further pause of a room is twice as long.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(64));
 
@@ -120,7 +118,7 @@ impl Shedder {
         self.lowest_layers_until.take_if(|until| *until <= now);
         if is_failing {
             self.pause(now, datagrams as f64 / elapsed.max(INTERVAL).as_secs_f64());
-        } else if percent < CONTINUE_BELOW && now >= self.changed_at + PAUSE.0 {
+        } else if percent < PAUSING && now >= self.changed_at + PAUSE.0 {
             self.continue_some(now);
         }
     }

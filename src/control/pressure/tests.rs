@@ -49,6 +49,14 @@ fn media_thread_has_pressure_when_it_is_busy_or_its_datagrams_wait() {
 }
 
 #[test]
+fn one_late_sample_holds_back_restores() {
+    for (busy_max, wait, expected) in [(85, 150, false), (85, 160, true), (0, 900, false)] {
+        let steps = [(200, 1, 1); 10].into_iter().chain([(200, 1, wait)]);
+        assert_eq!(meter(busy_max, steps).0.is_late(), expected, "{wait} ms");
+    }
+}
+
+#[test]
 fn stall_raises_no_pressure_and_an_idle_thread_loses_it() {
     let steady = [(100, 1, 1); 30];
     for stall in [(9000, 0, 9000), (9000, 9000, 1), (2250, 0, 250)] {
@@ -133,6 +141,33 @@ fn node_at_its_cpu_quota_reads_in_larger_batches_before_it_is_full() {
             (pause_ms * MS, pressure),
             "{percent} %"
         );
+    }
+}
+
+#[test]
+fn late_signalling_pauses_rooms_only_at_the_quota_after_a_loss() {
+    for (cores, has_lost_node, expected) in
+        [(1.0, true, true), (1.0, false, false), (2.0, true, false)]
+    {
+        let start = Instant::now();
+        let mut gauge = Gauge::new(start, LIMITS);
+        for step in 0..10 {
+            let elapsed = step * 200 * MS;
+            let resources = Resources {
+                cpu: Some((elapsed, cores)),
+                ..Resources::default()
+            };
+            gauge.sample_resources(start + elapsed, resources);
+            gauge.sample(
+                start + elapsed,
+                Sample {
+                    session_wait: 300 * MS,
+                    ..Sample::default()
+                },
+            );
+        }
+        assert_eq!(gauge.starves_signalling(has_lost_node, false), expected);
+        assert_eq!(gauge.turn_interval(), (cores < 2.0).then_some(25 * MS));
     }
 }
 

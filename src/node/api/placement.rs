@@ -14,6 +14,7 @@ use axum::response::Response;
 use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, Stage, candidates, fullness};
 use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
+use flotilla_signal::quirks::repeats_resume;
 use tracing::{debug, info};
 
 use super::forward::{Forwarded, Reattachable};
@@ -28,6 +29,10 @@ pub(super) const DECLINED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(150);
 /// How long it then waits for the lease. Native SDKs give up after 5 s.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest wait of a resume for its turn. Native SDKs give up after 5 s, and then join again.
+const TURN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for the JavaScript SDK. It gives up sooner than this, and then repeats its resume.
+const TURN_TIMEOUT_JS: Duration = Duration::from_secs(20);
 
 pub(super) async fn place(
     State(shared): State<Arc<Shared>>,
@@ -41,6 +46,19 @@ pub(super) async fn place(
     if shared.group.state().all_nodes().nth(1).is_some()
         && let Ok(connect) = rtc::parse(&shared, endpoint, parts.uri.query(), &parts.headers)
     {
+        // A forwarding node would not wait this long, and has given its client a turn already.
+        // With a spare node, resumes move rooms there, and a wait would prolong the overload.
+        if connect.parameters.reconnect.is_some()
+            && parts.extensions.get::<Forwarded>().is_none()
+            && !shared.sessions.has_spare_peer()
+        {
+            let limit = if repeats_resume(&connect.parameters.client) {
+                TURN_TIMEOUT_JS
+            } else {
+                TURN_TIMEOUT
+            };
+            shared.sessions.await_turn(limit).await;
+        }
         parts
             .extensions
             .insert(Reattachable::new(&shared.group, &connect, &parts.headers));

@@ -25,6 +25,8 @@ mod resources;
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between two readings of the cgroups and the disk, with and without sessions.
 const RESOURCES_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+/// Time below [`SPARE`] after which the recovery is logged. A limited rate of calls fills a node several times a second.
+const RECOVERED_AFTER: Duration = Duration::from_secs(3);
 
 /// Samples the node until the task is dropped. `data_dir` names the disk to watch.
 pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
@@ -33,7 +35,7 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
     let mut session_wait = SessionWait::default();
     let mut reading: Option<JoinHandle<Resources>> = None;
     let mut read_at = None;
-    let mut logged = 0;
+    let mut logged = (0, Instant::now());
     let mut interval = aligned_interval(INTERVAL);
     loop {
         interval.tick().await;
@@ -58,11 +60,15 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
             .and_then(|task| task.now_or_never())
         {
             gauge.sample_resources(now, resources);
-            for shard in node.shards.handles() {
-                shard.load().set_read_pause(gauge.read_pause());
-            }
         }
         gauge.sample(now, sample);
+        let has_lost_node = (node.group.state().nodes.values()).any(|one| one.state.is_lost());
+        for shard in node.shards.handles() {
+            shard.load().set_quota(
+                gauge.read_pause(),
+                gauge.starves_signalling(has_lost_node, node.blocks_turns()),
+            );
+        }
         let pressure = gauge.pressure(sessions);
         for cause in Cause::ALL {
             let metric = node
@@ -77,7 +83,7 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
             .mesh()
             .liveness()
             .set_own_condition(fault, pressure);
-        log_change(&mut logged, pressure);
+        log_change(now, &mut logged, pressure);
 
         let pause = if sessions > 0 {
             RESOURCES_INTERVAL.0
@@ -132,9 +138,12 @@ fn signs(node: &Sessions, check: &mut HealthCheck, now: Instant) -> Signs {
     signs
 }
 
-/// Logs each higher threshold that the pressure reaches, and its return below [`SPARE`].
-fn log_change(logged: &mut u32, pressure: Pressure) {
+/// Logs each higher threshold that the pressure reaches, and its lasting return below [`SPARE`].
+fn log_change(now: Instant, (logged, high_at): &mut (u32, Instant), pressure: Pressure) {
     let Pressure { percent, cause } = pressure;
+    if percent >= SPARE {
+        *high_at = now;
+    }
     let level = match percent {
         _ if pressure.is_sick() => MAX + 1,
         MAX.. => MAX,
@@ -154,7 +163,7 @@ fn log_change(logged: &mut u32, pressure: Pressure) {
             cause = cause.name(),
             "this node is {state}: {cause}; see docs/overload.md"
         );
-    } else if percent < SPARE && std::mem::take(logged) > 0 {
+    } else if now >= *high_at + RECOVERED_AFTER && std::mem::take(logged) > 0 {
         info!(pressure = percent, "this node has room again");
     }
 }

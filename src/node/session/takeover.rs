@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::audience::webhooks::RESUME_WINDOW;
+use flotilla_control::rebalance::{Reason, targets};
 use flotilla_control::takeover::claim::Move;
 use flotilla_media::command::Command;
 use flotilla_media::event::Urgency;
@@ -36,7 +37,51 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a local session to end after its participant's move to another node has committed.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The longest wait of a restore for its turn. It leaves the session half of its resume timeout.
+const RESTORE_TURN_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl Sessions {
+    /// Near the CPU quota, lets restores and resumes begin one by one, while the media threads keep up.
+    /// Waits at most for `limit`.
+    pub async fn await_turn(&self, limit: Duration) {
+        let interval = || self.gauge().turn_interval();
+        let turn = async {
+            interval()?;
+            let mut next_turn = self.next_turn.lock().await;
+            tokio::time::sleep_until((*next_turn).into()).await;
+            while self.is_media_late() {
+                tokio::time::sleep(interval()?).await;
+            }
+            *next_turn = Instant::now() + interval()?;
+            Some(())
+        };
+        let _ = tokio::time::timeout(limit, turn).await;
+    }
+
+    /// Whether a restore or a resume waits for the media threads.
+    pub fn blocks_turns(&self) -> bool {
+        self.next_turn.try_lock().is_err() && self.is_media_late()
+    }
+
+    /// Whether another node of the region could take rooms from an overloaded one.
+    pub fn has_spare_peer(&self) -> bool {
+        targets(
+            &self.group.state(),
+            self.config.node,
+            Reason::Load,
+            self.pressures(),
+        )
+        .next()
+        .is_some()
+    }
+
+    fn is_media_late(&self) -> bool {
+        self.shards
+            .handles()
+            .iter()
+            .any(|shard| shard.load().is_late())
+    }
+
     /// Looks up a resuming client's participant in the replicated state. Returns `None` if it does
     /// not exist or the token does not match.
     pub async fn find_elsewhere(&self, connect: &Connect) -> Option<Arc<Participant>> {
@@ -304,6 +349,9 @@ impl Task {
     pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> PendingClaim {
         self.adopted = Some(epoch);
         let takeover = self.node.takeover.clone();
+        if self.session.is_standby() {
+            self.node.await_turn(RESTORE_TURN_TIMEOUT).await;
+        }
         let reservation = takeover.store.take_reservation(self.session.sid(), epoch);
         self.key = reservation.as_ref().map_or(self.key, |one| one.key);
         self.attach().await;

@@ -4,13 +4,14 @@
 //! The decision logic is in [`flotilla_control::pressure`].
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use flotilla_control::pressure::shard::ShardMeter;
 use flotilla_control::pressure::shed::{Shedder, Traffic};
 use flotilla_control::pressure::sickness::Probes;
+use flotilla_control::pressure::{MAX, PAUSING};
 use flotilla_media::engine::Engine;
 use flotilla_media::path::PathKind;
 use flotilla_model::id::RoomName;
@@ -23,6 +24,8 @@ use super::Shard;
 pub struct LoadReport {
     /// The rooms that should move to another node, in order.
     pub rooms_to_move: Vec<RoomName>,
+    /// Those of them that are paused.
+    pub paused_rooms: Vec<RoomName>,
     /// If no client's datagram has arrived since the last report, the rooms that should have sent one.
     pub silent_rooms: Vec<RoomName>,
     /// In that case, the number of rooms with a client that has no path.
@@ -41,6 +44,8 @@ pub struct SharedLoad {
     percent: AtomicU32,
     busy_percent: AtomicU32,
     read_pause_ms: AtomicU32,
+    starves_signalling: AtomicBool,
+    is_late: AtomicBool,
     report: Mutex<LoadReport>,
 }
 
@@ -55,8 +60,15 @@ impl SharedLoad {
         self.busy_percent.load(Ordering::Relaxed)
     }
 
-    /// Sets how long the shard pauses between reads, because the node is at its CPU quota.
-    pub fn set_read_pause(&self, pause: Duration) {
+    /// See [`ShardMeter::is_late`].
+    pub fn is_late(&self) -> bool {
+        self.is_late.load(Ordering::Relaxed)
+    }
+
+    /// Sets how long the shard pauses between reads at the node's CPU quota, and whether it must also pause rooms.
+    pub fn set_quota(&self, pause: Duration, starves_signalling: bool) {
+        self.starves_signalling
+            .store(starves_signalling, Ordering::Relaxed);
         self.read_pause_ms
             .store(pause.as_millis() as u32, Ordering::Relaxed);
     }
@@ -112,15 +124,21 @@ impl Shard {
         self.load.datagrams += datagrams as u64;
         let Load {
             meter,
+            shedder,
             shared,
             wait,
             ..
         } = &mut self.load;
         if meter.record(begun, now, datagrams, std::mem::take(wait)) {
-            shared.percent.store(meter.percent(), Ordering::Relaxed);
+            // The pauses hide the load that they have removed.
+            let lowest = if shedder.paused() > 0 { PAUSING } else { 0 };
+            shared
+                .percent
+                .store(meter.percent().max(lowest), Ordering::Relaxed);
             shared
                 .busy_percent
                 .store(meter.busy_percent(), Ordering::Relaxed);
+            shared.is_late.store(meter.is_late(), Ordering::Relaxed);
             if self.load.shedder.is_due(now) {
                 let (datagrams, late) = std::mem::take(&mut self.load.client_datagrams);
                 self.metrics.datagrams_late.inc_by(late);
@@ -132,7 +150,12 @@ impl Shard {
     }
 
     fn shed(&mut self, now: Instant, datagrams: u64, engine: &mut Engine) {
-        let Load { meter, shedder, .. } = &mut self.load;
+        let Load {
+            meter,
+            shedder,
+            shared,
+            ..
+        } = &mut self.load;
         let mut rooms = HashMap::<_, Traffic>::new();
         for (key, session) in &self.sessions {
             let traffic = rooms.entry(&session.room).or_default();
@@ -143,12 +166,12 @@ impl Shard {
         }
         let before = shedder.paused();
         let had_lowest_layers = shedder.has_lowest_layers();
-        shedder.update(
-            now,
-            (meter.percent(), meter.is_failing()),
-            &rooms,
-            datagrams,
-        );
+        let condition = if shared.starves_signalling.load(Ordering::Relaxed) {
+            (MAX, true)
+        } else {
+            (meter.percent(), meter.is_failing())
+        };
+        shedder.update(now, condition, &rooms, datagrams);
         engine.set_lowest_layers(shedder.has_lowest_layers());
         if shedder.has_lowest_layers() != had_lowest_layers {
             info!(
@@ -193,6 +216,7 @@ impl Shard {
         });
         let mut report = LoadReport {
             rooms_to_move: self.load.shedder.rooms_to_move(self.load.meter.percent()),
+            paused_rooms: self.load.shedder.rooms_to_move(0),
             silent_rooms: silent.into_iter().cloned().collect(),
             unconnected_rooms: unconnected.len(),
             client_datagrams: self.load.shared.report().client_datagrams + datagrams,

@@ -208,6 +208,12 @@ impl Session {
         (self.core.kind.is_logged() && live.me.client.can_be_taken_over()).then_some(&live.me)
     }
 
+    /// Whether this session is taking over as the standby, and not for a resume.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        matches!(&self.phase, Phase::Adopting(adoption) if adoption.is_standby)
+    }
+
     /// Whether a standby continues the client's streams if this node is lost.
     #[must_use]
     pub const fn is_restored_by_standby(&self) -> bool {
