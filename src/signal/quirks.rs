@@ -39,9 +39,9 @@ pub(crate) fn resumes_on_close(client: &Client) -> bool {
         || matches!(Sdk::try_from(client.sdk), Ok(Sdk::Android | Sdk::Flutter))
 }
 
-/// Whether the SDK repeats a resume that gets no response. Others join again.
+/// Whether the SDK waits 15 s for the response to a resume. Others join again after 5 s.
 #[must_use]
-pub const fn repeats_resume(client: &ClientInfo) -> bool {
+pub const fn waits_long_for_resume(client: &ClientInfo) -> bool {
     client.sdk == Sdk::Js as i32
 }
 

@@ -14,7 +14,7 @@ use axum::response::Response;
 use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, Stage, candidates, fullness};
 use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
-use flotilla_signal::quirks::repeats_resume;
+use flotilla_signal::quirks::waits_long_for_resume;
 use tracing::{debug, info};
 
 use super::forward::{Forwarded, Reattachable};
@@ -31,8 +31,8 @@ const CONTACT_TIMEOUT: Duration = Duration::from_millis(150);
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait of a resume for its turn. Native SDKs give up after 5 s, and then join again.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for the JavaScript SDK. It gives up sooner than this, and then repeats its resume.
-const TURN_TIMEOUT_JS: Duration = Duration::from_secs(20);
+/// The same for the JavaScript SDK. It gives up after 15 s, and a session without a socket ends after 20 s.
+const TURN_TIMEOUT_JS: Duration = Duration::from_secs(14);
 
 pub(super) async fn place(
     State(shared): State<Arc<Shared>>,
@@ -52,7 +52,7 @@ pub(super) async fn place(
             && parts.extensions.get::<Forwarded>().is_none()
             && !shared.sessions.has_spare_peer()
         {
-            let limit = if repeats_resume(&connect.parameters.client) {
+            let limit = if waits_long_for_resume(&connect.parameters.client) {
                 TURN_TIMEOUT_JS
             } else {
                 TURN_TIMEOUT

@@ -42,7 +42,7 @@ const RESTORE_TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Sessions {
     /// Near the CPU quota, lets restores and resumes begin one by one, while the media threads keep up.
-    /// Waits at most for `limit`.
+    /// Waits at most for `limit`. Each caller gives up at a random time in its second half, so that no burst follows.
     pub async fn await_turn(&self, limit: Duration) {
         let interval = || self.gauge().turn_interval();
         let turn = async {
@@ -55,7 +55,7 @@ impl Sessions {
             *next_turn = Instant::now() + interval()?;
             Some(())
         };
-        let _ = tokio::time::timeout(limit, turn).await;
+        let _ = tokio::time::timeout(limit.mul_f64(rand::random_range(0.5..1.0)), turn).await;
     }
 
     /// Whether a restore or a resume waits for the media threads.
