@@ -10,6 +10,8 @@ use flotilla_model::command::Command;
 use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{NodeId, Region, RoomName};
 
+pub mod search;
+
 /// Number of a region's nodes that must fail before this node takes the region for unreachable.
 const CONTACTS_MAX: usize = 3;
 

@@ -22,6 +22,29 @@ const TICK_GAP_MAX: Duration = Duration::from_secs(2);
 /// Minimum interval between updates of the reported RTTs.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Returns a sentence for callers and operators if this region was removed. No other region reads its changes then.
+#[must_use]
+pub fn removal(regions: &Regions) -> Option<String> {
+    let own = regions.own_name()?;
+    (regions.own_status()? == RegionStatus::Removed).then(|| format!("region {own} was removed from its cluster: use another region, and stop this one's nodes"))
+}
+
+/// Returns a sentence for operators unless this region has the status `serving`.
+#[must_use]
+pub fn problem(regions: &Regions) -> Option<String> {
+    let own = regions.own_name()?;
+    match regions.own_status()? {
+        RegionStatus::Serving => None,
+        RegionStatus::Lost => Some(format!(
+            "region {own} is lost: most other regions have not heard it; see `flotilla region list`"
+        )),
+        RegionStatus::Failed => Some(format!(
+            "region {own} is failed: `flotilla region return {own}` lets it serve again"
+        )),
+        RegionStatus::Removed => removal(regions),
+    }
+}
+
 /// The last contact time and the RTT of each other region, as measured by this region's Raft
 /// leader.
 #[derive(Clone, Debug, Default)]

@@ -436,6 +436,15 @@ impl State {
                 joined_until,
             } => self.remove_viewer(context, room, identity, *joined_until),
             Command::Rehome { moves } => self.rehome(context, moves),
+            Command::Restrict { key, before } => {
+                let restriction = Revocation {
+                    before: *before,
+                    until: context.at.after(crate::limit::REVOCATION_MS),
+                    viewers_until: None,
+                };
+                self.merge_restriction(context, *key, restriction);
+                Ok(done(Version(0)))
+            }
             Command::Expire => Ok(self.expire(context)),
             Command::Noop => Ok(done(Version(0))),
         }

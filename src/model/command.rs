@@ -15,8 +15,9 @@ use crate::catalog::{CatalogCommand, EntryKind};
 use crate::cluster::{LossCause, Node, NodeState};
 use crate::data_track::DataTrackChange;
 use crate::encoding::adapter;
+use crate::holders::RevocationKey;
 use crate::id::{
-    BootId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
+    BootId, EntryId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
     TrackSid, UnixMillis, Version,
 };
 use crate::media::CandidateProtocol;
@@ -574,6 +575,17 @@ pub enum Command {
     /// Moves one record's credentials to the current cluster secret.
     #[cbor(n(37), tag(17))]
     Reseal(#[cbor(n(0), tag(17))] Box<Reseal>),
+    /// Stores a restriction whose subject is in an unreachable region. All regions import it, and the one
+    /// with the subject enforces it.
+    #[cbor(n(38), tag(18))]
+    Restrict {
+        /// The tokens, the room or the recording.
+        #[cbor(n(0), tag(18))]
+        key: RevocationKey,
+        /// It applies to tokens and rooms from before this time.
+        #[cbor(n(1), tag(18))]
+        before: UnixMillis,
+    },
 }
 
 impl From<AgentCommand> for Command {
@@ -638,6 +650,36 @@ impl Command {
                 _ => None,
             },
             _ => self.participant().map(|(room, _)| room),
+        }
+    }
+
+    /// Returns the [`Self::Restrict`] for a revocation or a deletion that has arrived at `now`.
+    #[must_use]
+    pub fn restriction(&self, now: UnixMillis) -> Option<Self> {
+        match self {
+            Self::Leave {
+                room,
+                identity,
+                revoke_before,
+                ..
+            } => Some(Self::Restrict {
+                key: RevocationKey::of(room, identity),
+                before: (*revoke_before)?,
+            }),
+            Self::DeleteRoom { room } => Some(Self::Restrict {
+                key: RevocationKey::of_room(room),
+                before: now,
+            }),
+            _ => None,
+        }
+    }
+
+    /// Returns the [`Self::Restrict`] for a `StopEgress` that has arrived at `now`.
+    #[must_use]
+    pub fn stop_recording(egress: &EntryId, now: UnixMillis) -> Self {
+        Self::Restrict {
+            key: RevocationKey::of_egress(egress),
+            before: now,
         }
     }
 

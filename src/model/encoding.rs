@@ -26,7 +26,7 @@ use crate::command::{LoggedCommand, Rejection, Reply};
 use crate::export::Batch;
 
 /// The newest encoding version that this binary can read.
-pub const VERSION: u8 = 17;
+pub const VERSION: u8 = 18;
 
 /// The oldest encoding version that this binary can read. Fields and variants of this version have
 /// no CBOR tag.

@@ -24,7 +24,7 @@ use crate::map::{Map, changes, nested_changes};
 use crate::operation::{AutoEgress, Operation};
 use crate::participant::{FORWARDED_HOME, Participant};
 use crate::permission::Revocation;
-use crate::region::{Bootstrap, RegionRecord, Report, Stamps, Subject, Tombstone};
+use crate::region::{Bootstrap, RegionRecord, Regions, Report, Stamps, Subject, Tombstone};
 use crate::room::{Room, RoomOptions};
 use crate::webhook::Webhook;
 
@@ -91,9 +91,14 @@ pub enum Record {
     /// The token revocation for one identity in one room.
     #[n(4)]
     Revocation(#[n(0)] RevocationKey, #[n(1)] Revocation),
-    /// A room that the exporting region holds, and since when.
+    /// A room that the exporting region holds, and since when. The third field is set if the room is
+    /// [controlled](crate::region::Regions::is_controlled).
     #[n(11)]
-    Index(#[n(0)] RoomHash, #[n(1)] UnixMillis),
+    Index(
+        #[n(0)] RoomHash,
+        #[n(1)] UnixMillis,
+        #[cbor(n(2), tag(18))] Option<bool>,
+    ),
     /// A room without its participants.
     #[n(5)]
     Room(#[n(0)] Box<RoomHeader>),
@@ -135,7 +140,7 @@ impl Record {
             Self::Node(node) => Key::Node(node.id),
             Self::Tombstone(subject, _) => Key::Tombstone(subject.clone()),
             Self::Revocation(key, _) => Key::Revocation(*key),
-            Self::Index(room, _) => Key::Index(*room),
+            Self::Index(room, ..) => Key::Index(*room),
             Self::Room(header) => Key::Room(header.name.clone()),
             Self::Worker(id, _) => Key::Worker(id.clone()),
             Self::Dispatch(room, id, _) => Key::Dispatch(room.clone(), id.clone()),
@@ -256,9 +261,20 @@ impl State {
         all.add_changes(&before.catalog(), &self.catalog(), |_, entry| {
             Some(Record::Entry(Arc::clone(entry)))
         });
-        let [old, new] =
-            [old, new].map(|regions| regions.index.get(own).cloned().unwrap_or_default());
-        all.add_changes(&old, &new, |room, since| Some(Record::Index(*room, *since)));
+        let mut indexed = BTreeSet::from_iter(nested_changes(&old.index, &new.index, own));
+        let [old_marks, new_marks] = [old, new].map(Regions::controlled_rooms);
+        indexed.extend(changes(&old_marks, &new_marks).map(|((_, room), ..)| *room));
+        for room in indexed {
+            let [old, new] = [old, new].map(|regions| {
+                let since = *regions.index.get(own)?.get(&room)?;
+                Some(Record::Index(
+                    room,
+                    since,
+                    regions.is_controlled_in(own, room).then_some(true),
+                ))
+            });
+            all.add(old, new);
+        }
         all.add_changes(
             &before.agents.workers,
             &self.agents.workers,

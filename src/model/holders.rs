@@ -11,8 +11,9 @@ use minicbor::{Decode, Encode};
 use sha2::{Digest as _, Sha256};
 
 use crate::State;
-use crate::encoding::digest;
-use crate::id::{Identity, Region, Revision, RoomName, UnixMillis};
+use crate::encoding::{adapter, digest};
+use crate::id::{EntryId, Identity, Region, Revision, RoomName, UnixMillis};
+use crate::map::Map;
 use crate::region::{Regions, Subject, Tombstone};
 use crate::room::Room;
 
@@ -43,7 +44,8 @@ impl IdentityHash {
     }
 }
 
-/// The key of a token revocation. All regions store it, so it contains no name.
+/// The key of a *restriction*: a revocation of tokens, the deletion of a room, or the stop of a recording.
+/// All regions store it, so it contains no name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
 pub struct RevocationKey {
     /// The token's room.
@@ -55,6 +57,32 @@ pub struct RevocationKey {
 }
 
 impl RevocationKey {
+    /// These take the place of an identity's hash in the keys of a deletion and of a stop.
+    const DELETION: IdentityHash = IdentityHash(0);
+    const STOP: IdentityHash = IdentityHash(1);
+
+    /// Returns the key for the deletion of a room.
+    #[must_use]
+    pub fn of_room(room: &RoomName) -> Self {
+        Self {
+            room: RoomHash::of(room),
+            identity: Self::DELETION,
+        }
+    }
+
+    /// Returns the key for the stop of a recording.
+    #[must_use]
+    pub fn of_egress(id: &EntryId) -> Self {
+        Self {
+            room: RoomHash::of(&id.as_str().into()),
+            identity: Self::STOP,
+        }
+    }
+
+    pub(crate) fn is_deletion(self) -> bool {
+        self.identity == Self::DELETION
+    }
+
     /// Returns the key for an identity in a room.
     #[must_use]
     pub fn of(room: &RoomName, identity: &Identity) -> Self {
@@ -77,6 +105,13 @@ pub struct Hold {
     /// Regions that get the room unasked: for a job of their worker, or for a forwarded participant.
     #[n(2)]
     pub readers: BTreeSet<Region>,
+}
+
+/// The index records of *controlled* rooms: those with a limit of participants, or with an egress.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
+pub(crate) struct ControlledRooms {
+    #[cbor(n(0), tag(18), with = "adapter")]
+    all: Map<(Region, RoomHash), ()>,
 }
 
 /// How well a region's rooms are protected against its loss.
@@ -103,6 +138,60 @@ impl Regions {
         self.index
             .iter()
             .filter_map(move |(region, rooms)| Some((*rooms.get(&room)?, region)))
+    }
+
+    /// Whether a holder reports a limit of participants or an egress for a room. No other region may
+    /// create such a room anew, because that would evade both.
+    #[must_use]
+    pub fn is_controlled(&self, room: RoomHash) -> bool {
+        self.held_since(room)
+            .any(|(_, holder)| self.is_controlled_in(holder, room))
+    }
+
+    pub(crate) fn is_controlled_in(&self, holder: &Region, room: RoomHash) -> bool {
+        self.controlled_rooms()
+            .contains_key(&(holder.clone(), room))
+    }
+
+    pub(crate) fn controlled_rooms(&self) -> Map<(Region, RoomHash), ()> {
+        self.controlled
+            .as_ref()
+            .map(|rooms| rooms.all.clone())
+            .unwrap_or_default()
+    }
+
+    /// Marks an index record, or removes its mark. Returns whether that is a change.
+    pub(crate) fn set_controlled(
+        &mut self,
+        holder: &Region,
+        room: RoomHash,
+        is_controlled: bool,
+    ) -> bool {
+        if self.is_controlled_in(holder, room) == is_controlled {
+            return false;
+        }
+        let all = &mut self.controlled.get_or_insert_default().all;
+        if is_controlled {
+            all.insert((holder.clone(), room), ());
+        } else {
+            all.remove(&(holder.clone(), room));
+        }
+        true
+    }
+
+    /// Whether this region still has the tombstone of a deleted room.
+    #[must_use]
+    pub fn remembers_deletion(&self, room: RoomHash) -> bool {
+        matches!(self.tombstones_of(room).next(), Some((Subject::Room(_), _)))
+    }
+
+    /// Whether this region is a backup region of one of the room's other holders.
+    #[must_use]
+    pub fn backs_up(&self, room: RoomHash) -> bool {
+        let holders = self.other_holders(room).into_iter();
+        holders
+            .flat_map(|holder| self.backups(holder))
+            .any(|backup| Some(backup) == self.own_name())
     }
 
     /// Returns the holders of a room in other regions, oldest first.

@@ -9,6 +9,7 @@ use minicbor::{Decode, Encode};
 
 use crate::State;
 use crate::cluster::NodeState;
+use crate::holders::RevocationKey;
 use crate::id::{Identity, NodeId, RoomSid, TrackSid};
 use crate::operation::{Operation, Stage};
 use crate::participant::Participant;
@@ -62,6 +63,14 @@ impl State {
         self.rooms.get(&egress.room).filter(|room| {
             room.sid == *sid || (room.created_at.0 as i64) < egress.started_at_ns / 1_000_000
         })
+    }
+
+    /// Whether another region has stored a stop of this recording.
+    pub fn is_stopped(&self, egress: &Operation) -> bool {
+        !self.revocations.is_empty()
+            && self
+                .revocations
+                .contains_key(&RevocationKey::of_egress(&egress.id))
     }
 
     /// Returns the participant of a recording.

@@ -15,7 +15,7 @@ use crate::State;
 use crate::cluster::Node;
 use crate::encoding::adapter;
 use crate::export::{Key, Record};
-use crate::holders::{Hold, RoomHash};
+use crate::holders::{ControlledRooms, Hold, RoomHash};
 use crate::id::{Identity, NodeId, ParticipantSid, Region, Revision, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::participant::LeaveReason;
@@ -290,6 +290,9 @@ pub struct Regions {
     /// For each other region, the revision of the last change of a room that it gets.
     #[cbor(n(12), with = "adapter")]
     pub(crate) rooms_changed: Map<Region, Revision>,
+    /// See [`Self::is_controlled`].
+    #[cbor(n(13), tag(18))]
+    pub(crate) controlled: Option<ControlledRooms>,
 }
 
 impl Regions {
@@ -351,13 +354,23 @@ impl Regions {
     /// each other as failed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        let Some((name, bootstrap)) = &self.own else {
-            return false;
-        };
-        self.records.get(name).is_some_and(|record| {
-            record.bootstrap != *bootstrap
-                || record.status == RegionStatus::Removed
-                || record.status == RegionStatus::Failed && self.has_alternative()
+        match self.own_status() {
+            Some(RegionStatus::Removed) => true,
+            Some(RegionStatus::Failed) => self.has_alternative(),
+            _ => false,
+        }
+    }
+
+    /// Returns the status of this region, or `None` in a single-region cluster. A region whose name
+    /// now belongs to another Raft group is removed.
+    #[must_use]
+    pub fn own_status(&self) -> Option<RegionStatus> {
+        let (name, bootstrap) = self.own.as_ref()?;
+        let record = self.records.get(name)?;
+        Some(if record.bootstrap == *bootstrap {
+            record.status
+        } else {
+            RegionStatus::Removed
         })
     }
 

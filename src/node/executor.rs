@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use flotilla_control::regions::removal;
 use flotilla_model::State;
 use flotilla_model::command::{Command, Outcome, Rejection, Reply};
 use flotilla_model::holders::RoomHash;
@@ -18,7 +19,7 @@ use thiserror::Error;
 
 use crate::audience::Audience;
 use crate::mesh::Unreachable;
-use crate::proposal::commit_error;
+use crate::proposal::{commit_error, new_request};
 use crate::regions::Remote;
 
 /// Where a change must be stored before its caller gets the reply.
@@ -106,6 +107,13 @@ impl Executor {
         Ok(())
     }
 
+    /// Commits a [`Command::Restrict`] in this region, for a call that has failed to reach its subject.
+    pub async fn restrict(&self, command: Command) {
+        if let Err(error) = self.remote.group.propose(new_request(), command).await {
+            tracing::warn!(%error, "cannot store a restriction for an unreachable region; its caller must try again");
+        }
+    }
+
     /// Asks the audience nodes of `room` for the viewer with this identity.
     ///
     /// # Errors
@@ -133,6 +141,9 @@ impl Executor {
         mut command: Command,
         durability: Durability,
     ) -> Result<Reply, ExecuteError> {
+        if let Some(reason) = removal(&self.remote.group.state().regions) {
+            return Err(ExecuteError::Unconfirmed(reason));
+        }
         // During an upgrade, the change still succeeds, and viewers do not see it.
         if let Command::UpdateParticipant { update, .. } = &mut command
             && !self.remote.group.state().all_read(16)
@@ -143,8 +154,7 @@ impl Executor {
             return self.change(request, command, durability).await;
         }
         // A caller that gives up must not interrupt a removal between its steps.
-        let removal = tokio::spawn(self.clone().remove(request, command, durability));
-        removal
+        tokio::spawn(self.clone().remove(request, command, durability))
             .await
             .unwrap_or_else(|error| Err(ExecuteError::Unconfirmed(error.to_string())))
     }

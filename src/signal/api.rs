@@ -228,6 +228,20 @@ impl Call {
         self
     }
 
+    /// Returns what a region stores if it cannot pass this call of `method` on. Only a revocation, a deletion
+    /// and a stop have such a command.
+    #[must_use]
+    pub fn restriction(&self, method: Method, now: UnixMillis) -> Option<Command> {
+        match self {
+            Self::Propose { command, .. } => command.restriction(now),
+            Self::Steps {
+                scope: Scope::Egress(id),
+                ..
+            } if method.name == "StopEgress" => Some(Command::stop_recording(id, now)),
+            _ => None,
+        }
+    }
+
     /// Returns the rooms that the call reads or changes.
     #[must_use]
     pub fn scope(&self) -> Scope {

@@ -10,6 +10,7 @@ mod clients;
 mod faults;
 mod feed;
 mod invariants;
+mod restrictions;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -69,11 +70,13 @@ pub enum RegionBug {
     FormerBackupDropped,
     /// A region never withdraws its index records.
     IndexKept,
+    /// A region that cannot reach a room stores neither a revocation nor a deletion.
+    RestrictionNotStored,
 }
 
 impl RegionBug {
     /// All bugs that can be injected into the multi-region simulation.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::GapIgnored,
         Self::NoTombstones,
         Self::OrphansExported,
@@ -86,6 +89,7 @@ impl RegionBug {
         Self::NoGateway,
         Self::FormerBackupDropped,
         Self::IndexKept,
+        Self::RestrictionNotStored,
     ];
 
     /// Returns the first seed that violates an invariant with this bug and passes without it.

@@ -1,6 +1,7 @@
 //! Unit and property tests of imports between regions.
 
 mod holders;
+mod restrictions;
 mod services;
 
 use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};

@@ -13,6 +13,7 @@ use crate::holders::{Hold, RoomHash};
 use crate::id::{Region, RoomName, UnixMillis};
 use crate::limit::{EMPTY_HOLD_MS, HOLD_MS};
 use crate::map::{changes, nested_changes};
+use crate::operation::OperationKind;
 use crate::participant::LeaveReason;
 use crate::region::{RegionCommand, Report};
 use crate::room::Room;
@@ -69,8 +70,31 @@ impl State {
         if is_write {
             self.note_operation_changes(before);
         }
+        self.mark_controlled(names, before, &own);
         if self.concerns_all_regions(command, before) {
             self.regions.changed = self.revision;
+        }
+    }
+
+    /// Updates the marks on this region's index records, for `names` and the rooms of changed egresses.
+    fn mark_controlled(&mut self, mut names: BTreeSet<RoomName>, before: &Self, own: &Region) {
+        if !self.all_read(18) {
+            return;
+        }
+        let [old, open] = [before, self].map(Self::open_operations);
+        names.extend(
+            changes(&old, &open).filter_map(|(_, old, new)| Some(old.or(new)?.room.clone())),
+        );
+        for name in names {
+            let hash = RoomHash::of(&name);
+            let is_controlled = self.held_room(hash).is_some_and(|room| {
+                room.options.max_participants > 0
+                    || room.services.egress.is_some()
+                    || open
+                        .values()
+                        .any(|one| one.kind == OperationKind::Egress && one.room == name)
+            });
+            self.regions.set_controlled(own, hash, is_controlled);
         }
     }
 
@@ -107,9 +131,12 @@ impl State {
         let holders = regions.holders(hash);
         // The oldest holder outlasts the room, so that no other posts `room_finished` too. So does one that
         // deletes it, so that its backup region can pass the tombstone on.
-        let is_shared = !hold.readers.is_empty() || holders.iter().any(|holder| *holder != own);
-        if had_room && room.is_none() && !(is_shared && (is_write || holders.first() == Some(&own)))
-        {
+        let must_outlast = || {
+            let is_shared = !hold.readers.is_empty() || holders.iter().any(|holder| *holder != own);
+            (is_shared || regions.remembers_deletion(hash) && self.all_read(18))
+                && (is_write || holders.first() == Some(&own))
+        };
+        if had_room && room.is_none() && !must_outlast() {
             return None;
         }
         let renewed = Some(at.after(if room.is_some() {
@@ -230,6 +257,9 @@ impl State {
             Some(since) => rooms.insert(room, since),
             None => rooms.remove(&room),
         };
+        if since.is_none() {
+            self.regions.set_controlled(region, room, false);
+        }
         before != since
     }
 
@@ -342,6 +372,9 @@ impl State {
                 }
             }
             if is_gone {
+                for room in theirs.keys() {
+                    self.regions.set_controlled(&region, *room, false);
+                }
                 self.regions.index.remove(&region);
             }
         }

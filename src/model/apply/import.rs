@@ -103,9 +103,14 @@ impl State {
                 self.import_tombstone(context, subject, *tombstone)
             }
             Record::Revocation(key, revocation) => {
-                self.import_revocation(context, *key, *revocation)
+                self.merge_restriction(context, *key, *revocation)
             }
-            Record::Index(room, since) => self.put_index(from, *room, Some(*since)),
+            Record::Index(room, since, is_controlled) => {
+                self.put_index(from, *room, Some(*since))
+                    | self
+                        .regions
+                        .set_controlled(from, *room, is_controlled.is_some())
+            }
             Record::Room(header) => {
                 let is_merged = self.import_room(context, from, header)
                     | self.add_source(context, from, header);
@@ -283,9 +288,9 @@ impl State {
                 && (room.audience.is_some() || presences.any(|one| one.imported_from.is_some()))
     }
 
-    /// Imports a token revocation. Removes the participants that have already joined with a revoked
-    /// token.
-    fn import_revocation(
+    /// Stores a restriction of this or another region. Closes a deleted room, and removes the participants
+    /// that have already joined with a revoked token.
+    pub(super) fn merge_restriction(
         &mut self,
         context: &mut Context<'_>,
         key: RevocationKey,
@@ -305,6 +310,10 @@ impl State {
             return false;
         }
         self.revoke(key, revocation);
+        if key.is_deletion() {
+            self.close_deleted(context, key.room, revocation.before);
+            return true;
+        }
         let Some(room) = self.held_room(key.room).cloned() else {
             return true;
         };
@@ -329,6 +338,23 @@ impl State {
             }
         }
         true
+    }
+
+    fn close_deleted(&mut self, context: &mut Context<'_>, hash: RoomHash, before: UnixMillis) {
+        // A backup region has no hold that would name the room. Such deletions are rare.
+        let room = self
+            .rooms
+            .values()
+            .find(|room| RoomHash::of(&room.name) == hash);
+        if let Some(room) = room.filter(|room| room.created_at < before) {
+            let tombstone = Tombstone {
+                created_at: room.created_at,
+                rejoins: 0,
+                reason: LeaveReason::RoomDeleted,
+                until: context.at.after(limit::TOMBSTONE_MS),
+            };
+            self.import_tombstone(context, &Subject::Room(room.name.clone()), tombstone);
+        }
     }
 
     pub(super) fn remove_participant(

@@ -9,6 +9,7 @@ use crate::cluster::Node;
 use crate::command::{Command, CreateRoom, Rejection, Reply};
 use crate::deadline::Due;
 use crate::event::{Event, RoomEvent};
+use crate::holders::RevocationKey;
 use crate::id::{Identity, NodeId, ParticipantSid, Region, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant};
@@ -517,8 +518,10 @@ impl State {
         let tombstone = self
             .regions
             .tombstones
-            .get(&Subject::Room(room.clone()).into_key())?;
-        Some(tombstone.created_at)
+            .get(&Subject::Room(room.clone()).into_key());
+        let restriction = self.revocations.get(&RevocationKey::of_room(room));
+        let restricted = restriction.map(|one| UnixMillis(one.before.0.saturating_sub(1)));
+        restricted.max(tombstone.map(|one| one.created_at))
     }
 
     /// Stores a tombstone. Returns false if an equal or newer one exists.

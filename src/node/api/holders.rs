@@ -10,10 +10,11 @@ use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
-use flotilla_control::holders::{is_out_of_reach, substitutes};
+use flotilla_control::holders::is_out_of_reach;
+use flotilla_control::holders::search::{Client, Expected, Intent, Search, Step};
 use flotilla_model::State;
 use flotilla_model::holders::RoomHash;
-use flotilla_model::id::{EntryId, Identity, Region, RoomName};
+use flotilla_model::id::{EntryId, Region, RoomName};
 use flotilla_signal::api::{ApiError, Call, Code, Format, Query, Scope, egress, ingress, room};
 use flotilla_signal::connect::Connect;
 use futures_util::future::join_all;
@@ -24,7 +25,6 @@ use super::twirp::unavailable;
 use super::{Shared, header_text, rtc, text};
 use crate::clock::wait_until;
 use crate::mesh::Unreachable;
-use crate::regions::Answers;
 
 /// The header that says what the receiver of a forwarded client must have: [`ROOM`] or [`PARTICIPANT`].
 pub(super) const EXPECTS: &str = "flotilla-expects";
@@ -55,14 +55,6 @@ enum Outcome {
 enum Part {
     Here,
     Response(Vec<u8>),
-}
-
-fn has_participant(state: &State, connect: &Connect) -> bool {
-    let room = state.rooms.get(&rtc::room_of(connect));
-    room.is_some_and(|room| {
-        room.participants
-            .contains_key(&Identity::from(connect.claims.identity()))
-    })
 }
 
 fn decline() -> Response {
@@ -129,9 +121,10 @@ impl Shared {
         response
     }
 
-    /// Lets a region with the room answer a validation, if the client may not create the room.
+    /// Lets a region with the room answer a validation, if the client may not create the room anew.
     async fn validate_room(&self, connect: &Connect, request: &mut Parts) -> Option<Response> {
-        if rtc::may_create(self, connect) {
+        let room = RoomHash::of(&rtc::room_of(connect));
+        if rtc::may_create(self, connect) && !self.group.state().regions.is_controlled(room) {
             return None;
         }
         request.headers.remove(header::CONTENT_LENGTH);
@@ -149,15 +142,35 @@ impl Shared {
         response.unwrap_or_else(|error| Some(text(503, error.msg)))
     }
 
-    async fn has_expected(&self, connect: &Connect, request: &Parts) -> bool {
-        let is_met = |state: &State| match header_text(&request.headers, EXPECTS) {
-            Some(PARTICIPANT) => has_participant(state, connect),
-            Some(_) => state.rooms.contains_key(&rtc::room_of(connect)),
-            None => true,
-        };
-        is_met(&self.group.state()) || is_met(&*self.read_or_local().await)
+    fn client_of(&self, connect: &Connect) -> Client {
+        let parameters = &connect.parameters;
+        Client {
+            room: rtc::room_of(connect),
+            identity: connect.claims.identity().into(),
+            intent: match &parameters.reconnect {
+                Some(reconnect) => Intent::Resume(reconnect.sid.clone()),
+                None if parameters.http.is_some() && parameters.add_tracks.is_empty() => {
+                    Intent::Play
+                }
+                None => Intent::Join,
+            },
+            is_viewer: connect.claims.viewer.is_some(),
+            may_create: rtc::may_create(self, connect),
+        }
     }
 
+    async fn has_expected(&self, connect: &Connect, request: &Parts) -> bool {
+        let expected = match header_text(&request.headers, EXPECTS) {
+            Some(PARTICIPANT) => Expected::Participant,
+            Some(_) => Expected::Room,
+            None => return true,
+        };
+        let client = self.client_of(connect);
+        client.finds(expected, &self.group.state())
+            || client.finds(expected, &*self.read_or_local().await)
+    }
+
+    /// Executes the steps of a [`Search`].
     async fn find_room(
         &self,
         connect: &Connect,
@@ -167,92 +180,43 @@ impl Shared {
         let remote = &self.sessions.remote;
         let name = rtc::room_of(connect);
         let hash = RoomHash::of(&name);
-        let is_resume = connect.parameters.reconnect.is_some();
-        let is_player =
-            connect.parameters.http.is_some() && connect.parameters.add_tracks.is_empty();
-        let lacks_room = |state: &State| !state.rooms.contains_key(&name);
-        let lacks_participant =
-            |state: &State| connect.claims.viewer.is_none() && !has_participant(state, connect);
-        let lacks_session = |state: &State| is_resume && lacks_participant(state);
-        let mut state = self.group.state();
-        let mut is_unlisted = false;
-        // Only a join that may create the room relies on the index.
-        if lacks_room(&state)
-            && !state.is_held_elsewhere(&name)
-            && (is_resume || is_player || !rtc::may_create(self, connect))
-        {
-            state = self.read_or_local().await;
-            is_unlisted = lacks_room(&state) && !remote.locate(&name).await.having(hash).is_empty();
-        }
-        let is_reachable = |region: &Region| remote.is_reachable(&state, region);
-        let wanted = if lacks_session(&state) {
-            state.regions.other_holders(hash)
-        } else {
-            state.missing_holders(&name)
-        };
-        let can_import = is_unlisted || wanted.into_iter().any(is_reachable);
-        let mut declined = BTreeSet::new();
-        let needs_room = lacks_room(&state) && !can_import;
-        if needs_room || lacks_participant(&state) {
-            let regions = substitutes(&state, &name, is_reachable);
-            if let Some(response) = self
-                .offer(regions, needs_room, (request, body), &mut declined)
-                .await
-            {
-                return Some(response);
-            }
-        }
-        let mut answers = Answers::default();
-        if can_import {
-            answers = remote.import_room(&name).await;
-            state = self.group.state();
-            let mut regions = substitutes(&state, &name, |holder| answers.contains(holder));
-            regions.retain(|region| {
-                lacks_room(&state) || lacks_participant(&state) && !declined.contains(*region)
-            });
-            // A participant whose node has just failed is not imported.
-            if lacks_room(&state) || lacks_session(&state) {
-                regions.extend(answers.having(hash));
-            }
-            if let Some(response) = self
-                .offer(regions, lacks_room(&state), (request, body), &mut declined)
-                .await
-            {
-                return Some(response);
-            }
-            self.await_viewer_counts(&state, &name).await;
-        }
-        let is_refused = lacks_room(&state)
-            && !rtc::may_create(self, connect)
-            && is_out_of_reach(&state, &name, |region| {
-                answers.contains(region) || declined.contains(region)
-            });
-        is_refused.then(|| text(503, OUT_OF_REACH))
-    }
-
-    /// Offers a client to each of `regions`. They must have its room, or else its participant.
-    async fn offer(
-        &self,
-        regions: Vec<&Region>,
-        needs_room: bool,
-        (request, body): (&mut Parts, &Bytes),
-        declined: &mut BTreeSet<Region>,
-    ) -> Option<Response> {
-        request.headers.insert(
-            EXPECTS,
-            HeaderValue::from_static(if needs_room { ROOM } else { PARTICIPANT }),
-        );
-        for region in regions {
-            match self.send_to(region, request, body).await {
-                Outcome::Response(response) => {
-                    self.metrics.connections_forwarded.inc();
-                    return Some(response);
+        let mut search = Search::new(self.client_of(connect));
+        let mut has_imported = false;
+        loop {
+            let state = self.group.state();
+            match search.poll(&state, |region| remote.is_reachable(&state, region)) {
+                Step::Read => _ = self.read_or_local().await,
+                Step::Locate => search.handle_findings(remote.locate(&name).await.findings(hash)),
+                Step::Import => {
+                    search.handle_findings(remote.import_room(&name).await.findings(hash));
+                    has_imported = true;
                 }
-                Outcome::Declined => _ = declined.insert(region.clone()),
-                Outcome::Unsent | Outcome::Interrupted => {}
+                Step::Offer(region, expected) => {
+                    let value = match expected {
+                        Expected::Room => ROOM,
+                        Expected::Participant => PARTICIPANT,
+                    };
+                    request
+                        .headers
+                        .insert(EXPECTS, HeaderValue::from_static(value));
+                    match self.send_to(&region, request, body).await {
+                        Outcome::Response(response) => {
+                            self.metrics.connections_forwarded.inc();
+                            return Some(response);
+                        }
+                        Outcome::Declined => search.handle_declined(region),
+                        Outcome::Unsent | Outcome::Interrupted => {}
+                    }
+                }
+                Step::Serve => {
+                    if has_imported {
+                        self.await_viewer_counts(&state, &name).await;
+                    }
+                    return None;
+                }
+                Step::Refuse => return Some(text(503, OUT_OF_REACH)),
             }
         }
-        None
     }
 
     async fn await_viewer_counts(&self, state: &State, name: &RoomName) {

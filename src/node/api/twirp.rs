@@ -10,6 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
+use flotilla_control::regions::removal;
 use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{Identity, RequestId, RoomName};
 use flotilla_model::room::Room;
@@ -145,8 +146,24 @@ async fn answer(
             .with_rooms(|rooms, _| rooms.viewer_counts()),
     };
     let call = method.parse(&request, &mut IdSource::new(seed))?;
-    if let Some(response) = shared.route_call(Route::of(&call), head, &body).await? {
-        return Ok(response);
+    if let Some(reason) = removal(&shared.group.state().regions) {
+        return Err(unavailable(reason));
+    }
+    let restriction = call.restriction(method, request.now);
+    if let Some(result) = shared
+        .route_call(Route::of(&call), head, &body)
+        .await
+        .transpose()
+    {
+        // Stored any earlier, it could overtake its own call, which would then find no subject.
+        if let Some(command) = restriction
+            && !result
+                .as_ref()
+                .is_ok_and(|response| !response.status().is_server_error())
+        {
+            shared.sessions.executor.restrict(command).await;
+        }
+        return result;
     }
     Ok(respond(
         200,

@@ -108,9 +108,10 @@ impl<'a> Capture<'a> {
     async fn follow(&mut self) -> Result<Option<&'static str>, ApiError> {
         let egress = self.egress;
         let version = |state: &State| {
-            egress
+            let active = egress
                 .active(state)
-                .map(|active| state.recorded_room(active).map(|room| room.version))
+                .filter(|active| !state.is_stopped(active));
+            active.map(|active| state.recorded_room(active).map(|room| room.version))
         };
         let mut next_chunk = Instant::now() + CHUNK_INTERVAL;
         loop {
@@ -122,6 +123,9 @@ impl<'a> Capture<'a> {
                 }
                 return Ok(None);
             };
+            if state.is_stopped(active) {
+                return Ok(Some(flotilla_signal::api::egress::recording::STOPPED));
+            }
             let has_source = |room: &&Arc<Room>| !matches!(&self.output.plan.content, Content::Track(sid) if room.track(sid).is_none());
             let Some((room, me)) = state
                 .recorded_room(active)

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_control::holders::search::Findings;
 use flotilla_model::holders::RoomHash;
 use flotilla_model::id::{Region, Revision};
 use futures_util::future::join_all;
@@ -40,10 +41,37 @@ impl Answers {
     /// Returns the regions that have the room that was looked for, its holders first.
     #[must_use]
     pub fn having(&self, room: RoomHash) -> Vec<&Region> {
-        let lists = |hashes: &[Bytes]| hashes.iter().any(|hash| **hash == room.0);
-        let holders = self.0.iter().filter(|(_, reply)| lists(&reply.held));
-        let backups = self.0.iter().filter(|(_, reply)| lists(&reply.copied));
-        holders.chain(backups).map(|(region, _)| region).collect()
+        let holders = self.listing(room, |reply| &reply.held);
+        holders
+            .chain(self.listing(room, |reply| &reply.copied))
+            .collect()
+    }
+
+    /// Returns all that the regions have said about that room.
+    #[must_use]
+    pub fn findings(&self, room: RoomHash) -> Findings {
+        Findings {
+            answered: self.0.keys().cloned().collect(),
+            having: self.having(room).into_iter().cloned().collect(),
+            remembering: self
+                .listing(room, |reply| &reply.deleted)
+                .cloned()
+                .collect(),
+        }
+    }
+
+    fn listing(
+        &self,
+        room: RoomHash,
+        list: fn(&SynchronizeReply) -> &[Bytes],
+    ) -> impl Iterator<Item = &Region> {
+        let replies = self.0.iter();
+        replies.filter_map(move |(region, reply)| {
+            list(reply)
+                .iter()
+                .any(|hash| **hash == room.0)
+                .then_some(region)
+        })
     }
 }
 

@@ -255,16 +255,10 @@ impl Regions for RegionService {
                 .cloned()
                 .collect()
         };
-        let is_copied = |room| {
-            regions
-                .other_holders(room)
-                .into_iter()
-                .flat_map(|holder| regions.backups(holder))
-                .any(|backup| Some(backup) == regions.own_name())
-        };
         Ok(Response::new(proto::SynchronizeReply {
             held: select(&|room| state.held_room(room).is_some()),
-            copied: select(&is_copied),
+            copied: select(&|room| regions.backs_up(room)),
+            deleted: select(&|room| regions.remembers_deletion(room)),
             changed: regions.changed_for(&caller).0,
             imported: state.regions.imported(&caller).0,
             leader: status.leader.map_or(0, |leader| leader.0),

@@ -1,16 +1,18 @@
 //! The multi-region workload: server API calls, and clients that join, publish, write, move and
 //! leave.
 
-use flotilla_control::holders::substitutes;
-use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate};
+use flotilla_control::holders::search::{self, Findings, Intent, Search, Step};
+use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
 use flotilla_model::event::RoomEvent;
 use flotilla_model::fixture;
 use flotilla_model::holders::RoomHash;
 use flotilla_model::id::ParticipantSid;
-use flotilla_model::id::{Region, RoomName};
+use flotilla_model::id::{Region, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
+use flotilla_model::region::RegionCommand;
 
-use super::{FAULTS_END, Ms, Simulation};
+use super::restrictions::Restriction;
+use super::{FAULTS_END, Ms, RegionBug, Simulation};
 
 pub(super) const COUNT: usize = 20;
 /// Number of identities. It is below the number of clients, so that identities collide.
@@ -19,6 +21,8 @@ const IDENTITIES: usize = 18;
 pub(super) const ROOMS: [&str; 9] = [
     "hall", "stage", "hall", "porch", "stage", "hall", "booth", "den", "porch",
 ];
+/// The room that has a limit of participants. The limit is never reached.
+const CONTROLLED_ROOM: &str = "porch";
 /// How long a client waits for its region's import of a room: the longest round trip, and two steps.
 const IMPORT_TIME: Ms = 360;
 
@@ -27,8 +31,10 @@ pub(super) struct Client {
     pub(super) identity: String,
     pub(super) session: Option<Session>,
     acts_at: Ms,
-    /// The region that is importing the room for this client.
-    waits_in: Option<usize>,
+    /// The region that is importing the room for this client, and its search.
+    waits_in: Option<(usize, Search)>,
+    /// When the client's token was issued. It keeps a token for several joins.
+    token: Option<UnixMillis>,
 }
 
 pub(super) struct Session {
@@ -60,6 +66,7 @@ impl Client {
             session: None,
             acts_at: 0,
             waits_in: None,
+            token: None,
         }
     }
 
@@ -80,7 +87,7 @@ impl Simulation {
             }
             client.acts_at = self.now + self.rng.range(100, 12_000);
             let is_connected = client.session.as_ref().map(|session| session.is_connected);
-            let waited_in = client.waits_in;
+            let waited_in = client.waits_in.as_ref().map(|(at, _)| *at);
             let at = waited_in.unwrap_or_else(|| self.any_region());
             match is_connected {
                 Some(false) => self.connect(index, at),
@@ -101,45 +108,99 @@ impl Simulation {
                     .max(self.feeds[to][from].cut_until)
     }
 
-    /// Joins or resumes through region `at`. That region imports the room, or passes the client on.
+    /// Joins or resumes through region `at`, in the region that its search finds.
     fn connect(&mut self, index: usize, at: usize) {
-        let has_waited = self.clients[index].waits_in.take().is_some();
-        let client = &self.clients[index];
-        let name = RoomName::from(client.room);
+        let client = &mut self.clients[index];
         let is_resume = client.session.is_some();
-        let has_enough = |at: &usize| {
-            let site = &self.regions[*at].site;
-            site.state.rooms.contains_key(&name)
-                && (!is_resume || site.participant(client.room, &client.identity).is_some())
-        };
-        let state = &self.regions[at].site.state;
-        let holders = state.regions.other_holders(RoomHash::of(&name));
-        let mut serving = at;
-        if self.regions[at].is_up()
-            && !holders.is_empty()
-            && (!has_enough(&at) || !has_waited && !state.missing_holders(&name).is_empty())
-        {
-            let mut others = substitutes(state, &name, |holder| self.reaches(at, holder));
-            if has_waited {
-                others.extend(holders);
+        let search = match client.waits_in.take() {
+            Some((_, mut search)) => {
+                search.handle_findings(self.ask_all(at, &search.client().room));
+                search
             }
-            let reached = others
-                .into_iter()
-                .filter(|other| !has_enough(&at) && self.reaches(at, other));
-            if let Some(other) = reached.map(|other| self.index_of(other)).find(has_enough) {
-                serving = other;
-                self.cover("client passed on");
-            } else if !has_waited {
-                self.regions[at].site.hold(name.as_str());
-                self.clients[index].waits_in = Some(at);
-                self.clients[index].acts_at = self.now + IMPORT_TIME;
-                return self.cover("room imported");
+            None => Search::new(search::Client {
+                room: client.room.into(),
+                identity: client.identity.as_str().into(),
+                intent: client.session.as_ref().map_or(Intent::Join, |session| {
+                    Intent::Resume(Some(session.sid.clone()))
+                }),
+                is_viewer: false,
+                may_create: true,
+            }),
+        };
+        let serving = if self.regions[at].is_up() {
+            self.search(index, at, search)
+        } else {
+            Some(at)
+        };
+        match serving {
+            Some(serving) if is_resume => self.reconnect(index, serving),
+            Some(serving) => self.join(index, serving),
+            None => {}
+        }
+    }
+
+    /// Executes the steps of a search in region `at`. Returns the region that serves the client, unless that must wait.
+    fn search(&mut self, index: usize, at: usize, mut search: Search) -> Option<usize> {
+        let name = search.client().room.clone();
+        loop {
+            let state = &self.regions[at].site.state;
+            match search.poll(state, |region| self.reaches(at, region)) {
+                Step::Read => {}
+                Step::Locate => search.handle_findings(self.ask_all(at, &name)),
+                Step::Import => {
+                    let is_announced =
+                        !state.rooms.contains_key(&name) && !state.is_held_elsewhere(&name);
+                    self.regions[at].site.done(RegionCommand::Hold {
+                        room: name,
+                        is_announced,
+                    });
+                    self.clients[index].waits_in = Some((at, search));
+                    self.clients[index].acts_at = self.now + IMPORT_TIME;
+                    self.cover("room imported");
+                    return None;
+                }
+                Step::Offer(region, _) if !self.reaches(at, &region) => {}
+                Step::Offer(region, expected) => {
+                    let other = self.index_of(&region);
+                    if search
+                        .client()
+                        .finds(expected, &self.regions[other].site.state)
+                    {
+                        self.cover("client passed on");
+                        return Some(other);
+                    }
+                    search.handle_declined(region);
+                }
+                Step::Serve => return Some(at),
+                Step::Refuse => {
+                    self.clients[index].acts_at = self.now + IMPORT_TIME;
+                    self.cover("room out of reach");
+                    return None;
+                }
             }
         }
-        if is_resume {
-            self.reconnect(index, serving);
-        } else {
-            self.join(index, serving);
+    }
+
+    /// Returns what the regions that `at` reaches know of a room.
+    fn ask_all(&self, at: usize, name: &RoomName) -> Findings {
+        let room = RoomHash::of(name);
+        let select = |has: &dyn Fn(&flotilla_model::State) -> bool| {
+            let others = self.regions[at].site.state.regions.others();
+            let reached = others
+                .map(|(region, _)| region)
+                .filter(|region| self.reaches(at, region));
+            let selected =
+                reached.filter(|region| has(&self.regions[self.index_of(region)].site.state));
+            selected.cloned().collect::<Vec<_>>()
+        };
+        Findings {
+            answered: select(&|_| true).into_iter().collect(),
+            having: [
+                select(&|state| state.held_room(room).is_some()),
+                select(&|state| state.regions.backs_up(room)),
+            ]
+            .concat(),
+            remembering: select(&|state| state.regions.remembers_deletion(room)),
         }
     }
 
@@ -174,17 +235,20 @@ impl Simulation {
     }
 
     fn join_of(&mut self, index: usize, at: usize, sid: ParticipantSid) -> Box<Join> {
-        let client = &self.clients[index];
+        let client = &mut self.clients[index];
         let site = &self.regions[at].site;
         let home = site.nodes[self.rng.below(3) as usize];
-        let create = CreateRoom {
+        let mut create = CreateRoom {
             sid: format!("RM_{sid}").into(),
             ..fixture::create(client.room)
         };
+        if client.room == CONTROLLED_ROOM {
+            create.options.max_participants = COUNT as u32;
+        }
         Box::new(Join {
             sid,
             create: Some(create),
-            token_issued_at: site.clock,
+            token_issued_at: *client.token.get_or_insert(site.clock),
             ..fixture::join_of(client.room, &client.identity, home.0)
         })
     }
@@ -195,8 +259,18 @@ impl Simulation {
         let room = join.room.clone();
         let identity = join.identity.clone();
         let region = &mut self.regions[at];
-        if !region.is_up() || region.site.apply(Command::Join(join)).result.is_err() {
+        if !region.is_up() {
             return;
+        }
+        let mut result = region.site.apply(Command::Join(join.clone())).result;
+        // The holders are out of reach, so this region creates the room anew.
+        if result == Err(Rejection::RoomNotFound) {
+            region.site.hold(room.as_str());
+            result = region.site.apply(Command::Join(join)).result;
+        }
+        if result.is_err() {
+            self.clients[index].token = None;
+            return self.cover("token refused");
         }
         region.site.done(Command::Activate {
             room,
@@ -290,6 +364,7 @@ impl Simulation {
             .replicas(RoomHash::of(&room))
             .into_iter()
             .find(|region| self.reaches(asked, region));
+        let is_out_of_reach = replica.is_none() && state.is_held_elsewhere(&room);
         let other = match replica {
             Some(replica) if state.held_room(RoomHash::of(&room)).is_none() => {
                 self.index_of(replica)
@@ -297,7 +372,12 @@ impl Simulation {
             _ => asked,
         };
         let sid = session.sid.clone();
-        let (at, command) = match self.rng.below(100) {
+        let action = match self.rng.below(100) {
+            // A room is seldom out of reach, and only restrictions have an effect then.
+            action @ 35.. if is_out_of_reach => 45 + action % 3,
+            action => action,
+        };
+        let (at, command) = match action {
             0..20 => return self.connect(index, asked),
             20..25 => (own, fixture::leave(client.room, &client.identity)),
             25..35 => {
@@ -351,8 +431,28 @@ impl Simulation {
             }
         };
         if self.regions[at].is_up() {
-            self.regions[at].site.apply(command);
+            self.execute(at, command, is_out_of_reach);
         }
+    }
+
+    /// Executes a command in region `at`. If that cannot reach the room, it stores only a restriction.
+    fn execute(&mut self, at: usize, command: Command, is_out_of_reach: bool) {
+        let forgets = self.has(RegionBug::RestrictionNotStored);
+        let site = &mut self.regions[at].site;
+        let Some(stored) = command.restriction(site.clock) else {
+            site.apply(command);
+            return;
+        };
+        let restriction = Restriction::of(&command, site, (at, self.now));
+        if !is_out_of_reach {
+            if site.apply(command).result.is_err() {
+                return;
+            }
+        } else if !forgets {
+            site.done(stored);
+            self.cover("restriction stored");
+        }
+        self.history.restrictions.extend(restriction);
     }
 
     /// Ends a client's session if its participant left. Makes the client resume if its participant

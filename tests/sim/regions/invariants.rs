@@ -10,6 +10,7 @@ use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::region::{RegionCommand, RegionStatus};
 
 use super::clients::ROOMS;
+use super::restrictions::Restriction;
 use super::{Ms, RegionBug, Simulation};
 
 /// Guaranteed maximum replication lag between regions.
@@ -18,7 +19,7 @@ const LAG_MAX: Ms = 300;
 const GRACE: Ms = 60_000;
 /// A cross-region replication stream is assumed to have caught up once it has run uninterrupted for
 /// this long.
-const CATCH_UP_TIME: Ms = 3_000;
+pub(super) const CATCH_UP_TIME: Ms = 3_000;
 /// Every region must expire a session within this time after the client leaves. Does not apply if
 /// the client's region was down meanwhile.
 const SESSION_EXPIRY_MAX: Ms = 25_000;
@@ -51,6 +52,7 @@ pub(super) struct History {
     departed: BTreeSet<(usize, ParticipantSid)>,
     /// For each region, the last backup region that has confirmed a complete copy.
     backups: BTreeMap<usize, usize>,
+    pub(super) restrictions: Vec<Restriction>,
 }
 
 impl Simulation {
@@ -67,7 +69,7 @@ impl Simulation {
         })
     }
 
-    fn is_steady(&self, from: usize, to: usize) -> bool {
+    pub(super) fn is_steady(&self, from: usize, to: usize) -> bool {
         from == to || self.now > self.feeds[from][to].broken_at + CATCH_UP_TIME
     }
 
@@ -84,6 +86,7 @@ impl Simulation {
             let Event::Room { room, change, .. } = event else {
                 continue;
             };
+            self.check_restrictions(at, &room, &change)?;
             match &change {
                 RoomEvent::ParticipantLeft {
                     participant,
@@ -335,6 +338,7 @@ impl Simulation {
     /// Checks at the end of a run that all regions are serving and have the same shared state. Each
     /// participant must be served only by the region that its client is connected to.
     pub(super) fn check_agreement(&self) -> Result<(), Violation> {
+        self.check_restrictions_hold()?;
         BTreeSet::from(ROOMS)
             .into_iter()
             .try_for_each(|room| self.check_replicas(room))?;

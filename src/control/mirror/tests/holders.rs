@@ -19,7 +19,7 @@ pub(super) fn backup(region: usize) -> RegionCommand {
 }
 
 /// Returns five regions, each with the next as its backup region. `r0` has participant `a` in room `r`.
-fn ring() -> Vec<Site> {
+pub(super) fn ring() -> Vec<Site> {
     let mut sites = Site::cluster(5);
     for (at, site) in sites.iter_mut().enumerate() {
         site.done(backup((at + 1) % 5));
@@ -31,7 +31,7 @@ fn ring() -> Vec<Site> {
     sites
 }
 
-fn having(sites: &[Site], room: &str) -> Vec<usize> {
+pub(super) fn having(sites: &[Site], room: &str) -> Vec<usize> {
     (0..sites.len())
         .filter(|at| sites[*at].state.rooms.contains_key(&RoomName::from(room)))
         .collect()
@@ -55,7 +55,7 @@ fn join_in_r2(sites: &mut [Site], room: &str) {
 }
 
 /// Advances the clocks. Each region imports the expiries of the earlier ones before it handles its own.
-fn pass(sites: &mut [Site], ms: u64) {
+pub(super) fn pass(sites: &mut [Site], ms: u64) {
     for at in 0..sites.len() {
         sites[at].clock.0 += ms;
         sites[at].done(Command::Expire);
@@ -468,7 +468,7 @@ fn only_configured_regions_become_the_backup() {
     assert!(matches!(&warnings[..], [only] if only.contains("`atlantis`")));
 }
 
-fn egress(stage: Stage) -> Operation {
+pub(super) fn egress(stage: Stage) -> Operation {
     let region = Region::from("r0");
     Operation {
         stage,
@@ -492,7 +492,9 @@ fn stages(sites: &[Site]) -> Vec<Option<Stage>> {
 fn egress_is_only_in_its_region_and_the_current_backup_region() {
     let mut sites = ring();
     sites[0].done(egress(Stage::Active));
-    assert_eq!([1, 2].map(|to| replicate(&mut sites, 0, to)), [1, 0]);
+    // Both get the mark on the room's index record.
+    assert_eq!([1, 2].map(|to| replicate(&mut sites, 0, to)), [1, 1]);
+    assert_eq!(stages(&sites)[1..3], [Some(Stage::Active), None]);
     assert_eq!(
         sites[4].state.regions.of_egress(&egress(Stage::Active).id),
         Some(&"r0".into())

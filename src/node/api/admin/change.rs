@@ -285,8 +285,14 @@ impl AdminService {
 
     pub(super) async fn execute(&self, command: Command) -> Result<Reply, ExecuteError> {
         let executor = Executor::new(self.remote(), self.context.audience.clone());
-        if let Some(room) = command.room() {
-            executor.import(room).await?;
+        let restriction = command.restriction(self.context.group.time());
+        if let Some(room) = command.room()
+            && let Err(error) = executor.import(room).await
+        {
+            if let Some(restriction) = restriction {
+                executor.restrict(restriction).await;
+            }
+            return Err(error.into());
         }
         executor
             .execute(new_request(), command, Durability::OneRegion)

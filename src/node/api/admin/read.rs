@@ -63,6 +63,7 @@ impl AdminService {
             }
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
+        problems.extend(flotilla_control::regions::problem(&state.regions));
         problems.extend(backup_region::problem(&state.regions));
         problems.extend(backup_region::unknown_names(
             &state.regions,
@@ -74,6 +75,9 @@ impl AdminService {
             proto::Health::Unavailable
         } else if !has_quorum {
             problems = vec![format!("node {} {NO_QUORUM}", self.context.node)];
+            proto::Health::Unavailable
+        } else if let Some(reason) = flotilla_control::regions::removal(&state.regions) {
+            problems = vec![reason];
             proto::Health::Unavailable
         } else if problems.is_empty() {
             proto::Health::Healthy

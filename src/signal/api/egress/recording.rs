@@ -35,6 +35,8 @@ pub use plan::{
     AudioMixing, AzureBlobUpload, BITRATE_BPS, Content, GcpUpload, Plan, S3Upload, Store,
 };
 
+/// LiveKit's end reason for `StopEgress`.
+pub const STOPPED: &str = "StopEgress API";
 /// Maximum number of tracks in a mix. Muted ones give way first.
 const TRACKS_MAX: usize = 128;
 
@@ -132,9 +134,24 @@ fn copy_result(info: &mut EgressInfo) {
 /// Handles `StopEgress`. The recording's node sees the new status.
 pub(super) fn stop(context: Context<'_>, id: String) -> Steps<EgressInfo> {
     let egress = find(context, &id)?;
-    let Some(stopped) = changed(context, egress, &Change::End("StopEgress API")) else {
+    let Some(stopped) = changed(context, egress, &Change::End(STOPPED)) else {
         return Ok(Step::Done(info_of(egress)));
     };
+    // The recording's own region may still run, and its later reports would replace a status from here.
+    if egress.region.as_str() != context.config.region
+        && !context.state.is_stopped(egress)
+        && context.state.all_read(18)
+    {
+        let command = Command::stop_recording(&egress.id, context.now);
+        return Step::propose(command, |context| stop(context, id));
+    }
+    if !context.state.regions.supervises(egress) {
+        let text = format!(
+            "region {} may still record, because it has not confirmed the stop; try again",
+            egress.region
+        );
+        return Err(ApiError::new(Code::Unavailable, text));
+    }
     let info = info_of(&stopped);
     Step::try_propose(replace(egress, stopped), |_, result| match result {
         Ok(()) => Ok(Step::Done(info)),

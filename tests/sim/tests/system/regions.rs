@@ -20,6 +20,8 @@ fn multi_region_simulations_satisfy_all_invariants() {
         "backup changed",
         "room imported",
         "client passed on",
+        "room out of reach",
+        "token refused",
     ] {
         assert!(coverage.contains_key(what), "no run covered: {what}");
     }
