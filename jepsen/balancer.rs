@@ -163,7 +163,8 @@ impl LoadBalancer {
             .store(is_resetting, Ordering::Relaxed);
     }
 
-    /// Sets whether new connections are reset, as when DNS still points to a dead region.
+    /// Sets whether new connections fail, as when DNS still points to a dead region. A balancer that resets
+    /// nothing leaves them unanswered.
     pub(crate) fn set_refusing(&self, is_refusing: bool) {
         self.shared
             .is_refusing
@@ -282,6 +283,9 @@ async fn splice(shared: Arc<Shared>, mut client_side: TcpStream, client: usize) 
         return;
     };
     if shared.is_refusing.load(Ordering::Relaxed) {
+        if !shared.is_resetting.load(Ordering::Relaxed) {
+            let _ = tokio::io::copy(&mut client_side, &mut tokio::io::sink()).await;
+        }
         return reset(&client_side);
     }
     let found = tokio::time::timeout(QUEUE_TIMEOUT, connect(&shared, client)).await;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use testkit::cluster::{Cluster, NodeSpec, spread, wait};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -56,6 +56,10 @@ const HOMES: [u64; 4] = [1, 4, 5, 6];
 const OBSERVER_HOMES: [u64; 2] = [1, 8];
 /// Time for which DNS still points to the dead region in [`Fault::KillLate`].
 const DNS_LATE: Duration = Duration::from_secs(2);
+/// The same in [`Fault::Silent`].
+const DNS_FAILOVER: Duration = Duration::from_secs(30);
+/// Time after that in which the SDKs reach their ping timeouts.
+const RESUME_TIME: Duration = Duration::from_secs(20);
 /// Timeout for a region to be declared lost or to recover.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -68,7 +72,10 @@ enum Fault {
     /// All nodes of the region are killed, and DNS is updated late. SDKs built on LiveKit's Rust
     /// SDK then rejoin instead of resuming.
     KillLate,
-    /// The region is partitioned from the other regions and from its clients.
+    /// The region is partitioned from the other regions and from its clients. No connection is reset, and
+    /// its URL leads to another region only after 30 s.
+    Silent,
+    /// The same partition, behind a load balancer that resets the region's connections.
     Cut,
     /// An operator runs `fail-region` on the target region while it is still healthy.
     Fail,
@@ -86,8 +93,13 @@ enum Fault {
 /// Options of `chaos regions`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Faults to inject, in order.
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
+    /// Faults to inject, in order. `silent` is no default, because the Node SDK still loses messages in it.
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "kill,kill-late,cut,fail,isolated,link"
+    )]
     faults: Vec<Fault>,
     /// Number of times that each fault is injected.
     #[arg(long, default_value_t = 1)]
@@ -100,6 +112,9 @@ pub(crate) struct Options {
     /// makes them resume through a region that is not the backup.
     #[arg(long, value_delimiter = ',', default_value = "sin,fra")]
     backups: Vec<String>,
+    /// Sets `rtc.standby_candidate_remote` on all nodes.
+    #[arg(long)]
+    remote_standby: bool,
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/regions.json")]
     json: PathBuf,
@@ -116,7 +131,7 @@ struct Wan {
 
 impl Wan {
     /// Connects the namespaces and starts the nodes.
-    fn start(names: Names, clients: usize, backups: &[String]) -> Result<(Self, Cluster)> {
+    fn start(names: Names, clients: usize, settings: Value) -> Result<(Self, Cluster)> {
         let mut namespaces = vec![(names.switch(), vec![Host::HARNESS])];
         namespaces.extend((1..=NODES).map(|id| (names.node(id), vec![Host::node(id)])));
         namespaces
@@ -139,12 +154,8 @@ impl Wan {
                 ..spec(names, id)
             })
         });
-        let cluster = block_in_place(|| {
-            Cluster::start_at(
-                &specs.collect::<Vec<_>>(),
-                &spread(json!({ "cluster": { "backup_regions": backups } })),
-            )
-        })?;
+        let cluster =
+            block_in_place(|| Cluster::start_at(&specs.collect::<Vec<_>>(), &spread(settings)))?;
         Ok((Self { emulator, _delay }, cluster))
     }
 
@@ -166,7 +177,11 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
     let Some(names) = options.lab.map(Names) else {
         return lab::reexec_emulated(NODES, CLIENTS.clients()).await;
     };
-    let (wan, cluster) = Wan::start(names, CLIENTS.clients(), &options.backups)?;
+    let settings = json!({
+        "cluster": { "backup_regions": options.backups },
+        "rtc": { "standby_candidate_remote": options.remote_standby },
+    });
+    let (wan, cluster) = Wan::start(names, CLIENTS.clients(), settings)?;
     let client_mix = ClientMix {
         subscriptions: options.subscriptions,
         ..CLIENTS
@@ -229,8 +244,12 @@ impl Run {
         self.check_counter(&acknowledged, at, 1);
 
         drop(cut);
+        self.testbed.balancer.set_resetting(true);
         self.restore(fault)?;
-        if !stays {
+        if fault == Fault::Silent {
+            // A client that has never resumed has no connection that the balancer could reset.
+            self.testbed.rejoin_all().await?;
+        } else if !stays {
             let at = now_ms();
             self.testbed.record_from(at - 2_000.0);
             self.testbed.balancer.rebalance();
@@ -255,13 +274,21 @@ impl Run {
                 sleep(DNS_LATE).await;
                 self.testbed.balancer.set_refusing(false);
             }
-            Fault::Cut => {
+            Fault::Cut | Fault::Silent => {
                 others.extend(
                     (0..CLIENTS.clients())
                         .map(Host::client)
                         .chain([Host::HARNESS]),
                 );
-                return Ok(Some(self.wan.cut(&others)));
+                let cut = self.wan.cut(&others);
+                if fault == Fault::Silent {
+                    self.testbed.balancer.set_resetting(false);
+                    self.testbed.balancer.set_refusing(true);
+                    sleep(DNS_FAILOVER).await;
+                    self.testbed.balancer.set_refusing(false);
+                    sleep(RESUME_TIME).await;
+                }
+                return Ok(Some(cut));
             }
             Fault::Fail => drop(block_in_place(|| {
                 self.testbed.cluster.admin(&["fail-region", "nyc"])

@@ -35,7 +35,7 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
     let Some(names) = options.lab.map(Names) else {
         return lab::reexec_emulated(NODES, 0).await;
     };
-    let (_wan, cluster) = Wan::start(names, 0, &[])?;
+    let (_wan, cluster) = Wan::start(names, 0, serde_json::json!({}))?;
     let duration = Duration::from_secs(options.seconds.into());
     let before = cpu_time(&cluster)?;
     sleep(duration).await;

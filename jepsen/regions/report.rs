@@ -88,7 +88,10 @@ fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
     // Exempt clients that did a full reconnect. Their SDK reports all other participants as
     // disconnected and drops buffered messages.
     let rejoined = |identity: &String| client(identity).is_some_and(|client| client.joins > 0);
-    let is_loss = matches!(fault, Fault::Kill | Fault::KillLate | Fault::Cut);
+    let is_loss = matches!(
+        fault,
+        Fault::Kill | Fault::KillLate | Fault::Silent | Fault::Cut
+    );
     let mut found = Vec::new();
     for (identity, event) in &analysis.events {
         let is_of_others = [

@@ -57,6 +57,7 @@ pub(crate) struct Rtc {
     pub(crate) node_ip: IpList,
     pub(crate) standby_candidate: Option<bool>,
     pub(crate) standby_candidate_safari: Option<bool>,
+    pub(crate) standby_candidate_remote: Option<bool>,
     pub(crate) enable_loopback_candidate: Option<bool>,
     #[serde(deserialize_with = "value::limit")]
     pub(crate) datachannel_slow_threshold: usize,
@@ -90,6 +91,7 @@ pub(crate) struct Cluster {
     pub(crate) backup_regions: Vec<String>,
     pub(crate) region_networks: Vec<ipnet::IpNet>,
     pub(crate) region_failure_detection: Option<Period>,
+    pub(crate) region_url_failover: Option<Period>,
     pub(crate) client_url: Option<String>,
     pub(crate) secret: Option<String>,
     pub(crate) secret_file: Option<PathBuf>,

@@ -249,6 +249,12 @@ const KEYS: &[Key] = &[
         "Also give that candidate to Safari, to other browsers on iOS, and to unknown browsers. This is untested, so try a frozen node with your own clients first.",
     ),
     node(
+        "rtc.standby_candidate_remote",
+        "true or false",
+        "false",
+        "Also give clients on libwebrtc a candidate in the backup region, so that their calls continue there when their region falls silent. This is experimental. Use the same value on all nodes. See docs/regions.md.",
+    ),
+    node(
         "rtc.enable_loopback_candidate",
         "true or false",
         "false (true with `dev` and `demo`)",
@@ -589,6 +595,12 @@ const KEYS: &[Key] = &[
         "duration",
         "5s",
         "Time without a message after which this region reports another one as silent. At least 3s.",
+    ),
+    node(
+        "cluster.region_url_failover",
+        "duration",
+        "30s",
+        "Longest time until a lost region's URL leads to another region, such as the DNS health check plus the TTL. With rtc.standby_candidate_remote, the Python and Rust SDKs get a ping timeout that outlasts it. Set 0s if a load balancer in front of all regions switches at once. At most 10m.",
     ),
     node(
         "cluster.data_dir",

@@ -209,6 +209,8 @@ pub struct Config {
     pub has_standby_candidate: bool,
     /// `rtc.standby_candidate_safari`.
     pub has_safari_standby_candidate: bool,
+    /// `rtc.standby_candidate_remote`.
+    pub has_remote_standby_candidate: bool,
     /// Addresses advertised as ICE candidates. If empty, the host's addresses are used.
     pub node_ips: Vec<IpAddr>,
     /// How the node finds its addresses if `node_ips` is empty.
@@ -450,6 +452,7 @@ impl Config {
                 file.cluster.region_networks,
                 file.cluster.region_failure_detection.map(|period| period.0),
             )?
+            .with_url_failover(file.cluster.region_url_failover.map(|period| period.0))?
             .with_backups(&region, file.cluster.backup_regions)?,
             region,
             is_single,
@@ -495,6 +498,7 @@ impl Config {
             node_ips: file.rtc.node_ip.0,
             addresses,
             has_standby_candidate: file.rtc.standby_candidate.unwrap_or(true),
+            has_remote_standby_candidate: file.rtc.standby_candidate_remote.unwrap_or(false),
             has_safari_standby_candidate: file.rtc.standby_candidate_safari.unwrap_or(false),
             loopback_candidate: file
                 .rtc

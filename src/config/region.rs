@@ -22,6 +22,8 @@ pub struct RegionConfig {
     /// Time without a message from another region after which this region reports it as
     /// unreachable.
     pub failure_detection: Duration,
+    /// Longest time until a lost region's URL leads to another region.
+    pub url_failover: Duration,
     /// The other regions that may be this one's backup region, best first. Empty means the nearest.
     pub backups: Vec<Region>,
 }
@@ -56,8 +58,22 @@ impl RegionConfig {
             url,
             networks,
             failure_detection,
+            url_failover: Duration::from_secs(30),
             backups: Vec::new(),
         })
+    }
+
+    /// Sets `cluster.region_url_failover`, if it is given.
+    pub(crate) fn with_url_failover(
+        mut self,
+        given: Option<Duration>,
+    ) -> Result<Self, ConfigError> {
+        self.url_failover = given.unwrap_or(self.url_failover);
+        if self.url_failover > Duration::from_secs(600) {
+            let why = "must be 10m or less: participants without a client stay that long";
+            return Err(ConfigError::value("cluster.region_url_failover", why));
+        }
+        Ok(self)
     }
 
     /// Sets `cluster.backup_regions`. The list may contain `own`, so that several regions can share it.

@@ -4,7 +4,8 @@
 //! connection snapshot. Two homes that restore the same snapshot would reuse nonces (RFC 3711
 //! §9.1). All rules that reject stale snapshots are in [`choose_mode`].
 
-use flotilla_model::id::Epoch;
+use flotilla_model::State;
+use flotilla_model::id::{Epoch, NodeId, Region};
 
 pub mod claim;
 pub mod credit;
@@ -124,6 +125,26 @@ pub fn choose_mode(epoch: Epoch, trigger: Trigger, checkpoints: &[CheckpointInfo
     };
     let checkpoint = usable.map(|(index, _)| index);
     Decision { mode, checkpoint }
+}
+
+/// Returns the regions that this one backs up, that have clients, and of which no node `answers`.
+///
+/// While one of a region's nodes answers, a standby there may take over instead.
+pub fn silent_regions(
+    state: &State,
+    answers: impl Fn(NodeId) -> bool,
+) -> impl Iterator<Item = &Region> {
+    let regions = &state.regions;
+    regions
+        .others()
+        .map(|(region, _)| region)
+        .filter(move |region| {
+            regions
+                .backups(region)
+                .any(|backup| Some(backup) == regions.own_name())
+                && state.has_clients_in(region)
+                && !state.nodes_in(region).any(|node| answers(node.id))
+        })
 }
 
 #[cfg(test)]

@@ -48,6 +48,15 @@ pub struct Standby {
     pub addresses: Vec<SocketAddr>,
 }
 
+/// The standbys whose candidates a client gets. Each is `None` if no node qualifies.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Standbys {
+    /// The standby in the home's region.
+    pub local: Option<Standby>,
+    /// The standby in the backup region.
+    pub remote: Option<Standby>,
+}
+
 /// A command to the engine.
 #[derive(Clone, Debug)]
 pub enum Command {
@@ -97,8 +106,8 @@ pub enum Command {
         peer: PeerId,
         /// The participant's number of moves. Candidates rank above those of all earlier homes.
         moves: u32,
-        /// The standby, or `None` if no node qualifies.
-        standby: Option<Box<Standby>>,
+        /// The participant's standbys.
+        standbys: Box<Standbys>,
     },
     /// Makes this engine the standby of another node's connection. It refuses the client's checks,
     /// and sends keepalives.
@@ -288,6 +297,15 @@ pub enum Command {
         peer: PeerId,
         /// The highest SRTP packet indices that the connection may now use. The engine emitted them
         /// with the checkpoint.
+        credit: SendCredit,
+    },
+    /// Reports that one of a checkpoint's [remote standbys](SendCredit::remote_standbys) has stored it.
+    RaiseCeiling {
+        /// The peer connection that the checkpoint belongs to.
+        peer: PeerId,
+        /// The node that has acknowledged it.
+        standby: NodeId,
+        /// The credit that the engine emitted with the checkpoint.
         credit: SendCredit,
     },
     /// Creates or replaces the relay link to another node.

@@ -435,7 +435,8 @@ impl State {
                 identity,
                 joined_until,
             } => self.remove_viewer(context, room, identity, *joined_until),
-            Command::Rehome { moves } => self.rehome(context, moves),
+            Command::Rehome { moves } => self.rehome(context, moves, false),
+            Command::MoveToStandby { moves } => self.rehome(context, moves, true),
             Command::Restrict { key, before } => {
                 let restriction = Revocation {
                     before: *before,

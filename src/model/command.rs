@@ -586,6 +586,13 @@ pub enum Command {
         #[cbor(n(1), tag(18))]
         before: UnixMillis,
     },
+    /// Moves participants of a silent region to their standbys in this one. Their clients have not resumed yet.
+    #[cbor(n(39), tag(18))]
+    MoveToStandby {
+        /// One move per participant. Stale moves are skipped.
+        #[cbor(n(0), tag(18))]
+        moves: Vec<Rehome>,
+    },
 }
 
 impl From<AgentCommand> for Command {

@@ -219,7 +219,7 @@ pub struct Presence {
     /// Number of full reconnects in which the participant has kept its sid.
     #[n(2)]
     pub rejoins: u8,
-    /// Number of home changes since the client joined. Each value selects a separate range of DTLS
+    /// Rises with each change of home since the client joined. Each value selects a separate range of DTLS
     /// record sequence numbers, so that two homes never use the same number.
     #[n(3)]
     pub moves: u32,

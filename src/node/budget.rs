@@ -87,7 +87,8 @@ pub fn size(command: &Command) -> usize {
         | Command::Rejoin(_)
         | Command::Activate { .. }
         | Command::Leave { .. }
-        | Command::Rehome { .. } => 0,
+        | Command::Rehome { .. }
+        | Command::MoveToStandby { .. } => 0,
         _ => flotilla_model::encoding::encoded_len(command),
     }
 }

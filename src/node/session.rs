@@ -152,7 +152,13 @@ impl Sessions {
             seed,
             wall: UnixMillis(wall_clock_ms()),
         };
-        let session = Session::join_as(started, joining, former.as_deref());
+        let mut session = Session::join_as(started, joining, former.as_deref());
+        session.set_has_backup_region(
+            self.group
+                .state()
+                .remote_standby(session.sid(), self.config.node)
+                .is_some(),
+        );
         if !self.group.state().has_clients_in_room(session.room()) {
             self.backlog().count_call(started);
         }

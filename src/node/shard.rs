@@ -94,6 +94,8 @@ pub enum ShardCommand {
     HasUfrag(String, oneshot::Sender<bool>),
     /// Queries whether the client of a reserved publisher connection reaches this shard as its standby.
     HasStandbyPath(SessionKey, oneshot::Sender<bool>),
+    /// Probes the clients of reserved sessions whose region is silent. Replies for each whether it has lost its home.
+    ProbeClients(Vec<SessionKey>, oneshot::Sender<Vec<bool>>),
     /// Sets what a recorder gets.
     Record(Box<recorders::Subscriptions>),
     /// Unregisters a session and closes its peer connections.
@@ -587,6 +589,19 @@ impl Shard {
                 }
                 Ok(ShardCommand::HasStandbyPath(session, answer)) => {
                     _ = answer.send(engine.has_standby_path(session.peer(Target::Publisher)))
+                }
+                Ok(ShardCommand::ProbeClients(sessions, answer)) => {
+                    let mut probe = |peers: [_; 2]| {
+                        peers
+                            .map(|peer| engine.probe_client(now, peer))
+                            .contains(&true)
+                    };
+                    _ = answer.send(
+                        sessions
+                            .iter()
+                            .map(|session| probe(session.peers()))
+                            .collect(),
+                    );
                 }
                 Ok(ShardCommand::Record(given)) => self.set_recorder(now, engine, *given),
                 Ok(ShardCommand::Detach(session, departure)) => {

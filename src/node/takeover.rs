@@ -31,6 +31,7 @@ pub(crate) mod claim;
 
 pub mod history;
 pub(crate) mod proxy;
+mod region;
 pub(crate) mod standby;
 pub mod store;
 
@@ -140,6 +141,7 @@ impl SessionRef {
             snapshot
                 .transport
                 .select_record_range(participant.presence.moves, participant.client.is_firefox());
+            snapshot.drop_ceiling_of(participant.home);
             let peer = self.key.peer(target);
             tracks.subscribed.extend(snapshot.retain_tracks(|sid| {
                 room.track(sid)

@@ -199,6 +199,8 @@ pub struct SessionConfig {
     pub allow_pause: bool,
     /// Whether Safari and the other WebKit browsers get a standby candidate.
     pub has_safari_standby_candidate: bool,
+    /// Whether clients get a standby candidate in the backup region too.
+    pub has_remote_standby_candidate: bool,
     /// Whether this node offers ICE-TCP candidates.
     pub has_ice_tcp: bool,
     /// Conditions for a fallback from UDP.
@@ -209,6 +211,8 @@ pub struct SessionConfig {
     pub ping_interval: Duration,
     /// How long clients wait for any message before they reconnect.
     pub ping_timeout: Duration,
+    /// The longest time until a lost region's URL leads to another region.
+    pub url_failover: Duration,
     /// Whether the first join creates a missing room.
     pub auto_create: bool,
     /// Options of rooms that are created by a join.
@@ -270,6 +274,7 @@ impl SessionConfig {
             own_stun_url: None,
             allow_pause: true,
             has_safari_standby_candidate: false,
+            has_remote_standby_candidate: false,
             has_ice_tcp: true,
             fallback: FallbackConfig {
                 on_failure: true,
@@ -279,6 +284,7 @@ impl SessionConfig {
             limits: SessionLimits::default(),
             ping_interval: Duration::from_secs(5),
             ping_timeout: Duration::from_secs(15),
+            url_failover: Duration::from_secs(30),
             auto_create: true,
             room_defaults: RoomOptions {
                 empty_timeout_ms: 300_000,

@@ -45,8 +45,8 @@ impl Engine {
             Command::SetStandby {
                 peer,
                 moves,
-                standby,
-            } => self.set_standby(now, peer, moves, standby),
+                standbys,
+            } => self.set_standby(now, peer, moves, *standbys),
             Command::KeepAlive { peer, path } => match path {
                 Some(path) => self.standbys.insert(now, peer, *path, &mut self.transmits),
                 None => _ = self.standbys.remove(peer),
@@ -130,7 +130,12 @@ impl Engine {
                 payload,
                 share,
             } => self.send_data(now, peer, channel, payload, share),
-            Command::GrantCredit { peer, credit } => self.grant_credit(now, peer, credit),
+            Command::GrantCredit { peer, credit } => self.grant_credit(now, peer, &credit),
+            Command::RaiseCeiling {
+                peer,
+                standby,
+                credit,
+            } => self.raise_ceiling(now, peer, standby, &credit),
             Command::ConfirmLog {
                 peer: id,
                 confirmation,

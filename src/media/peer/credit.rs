@@ -5,6 +5,10 @@
 //! raises the limit by passing a later checkpoint's [`SendCredit`] to the engine. A stream pauses
 //! at its limit, so that the receiver keeps the right rollover counter (RFC 3711 §3.3.1).
 
+use flotilla_model::id::NodeId;
+
+pub(crate) mod ceiling;
+
 use crate::peer::snapshot::{SRTCP_INDEX_SKIP, SRTP_INDEX_SKIP, SentStream};
 use crate::peer::srtp::{IndexLimit, SrtpSender};
 
@@ -13,7 +17,12 @@ use crate::peer::srtp::{IndexLimit, SrtpSender};
 /// Each checkpoint has its own limits. A new home that restores the checkpoint starts above them,
 /// so no index is used twice. They may be applied once no node can restore an older checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct SendCredit(Vec<(u32, IndexLimit)>);
+pub struct SendCredit {
+    limits: Vec<(u32, IndexLimit)>,
+    /// Counts the connection's checkpoints on this node.
+    serial: u64,
+    remote_standbys: Vec<NodeId>,
+}
 
 impl SendCredit {
     /// Computes the highest SRTP indices that this node may use while a checkpoint of `streams` can
@@ -35,19 +44,29 @@ impl SendCredit {
                 limits.push((ssrc, limit));
             }
         }
-        Self(limits)
+        Self {
+            limits,
+            ..Self::default()
+        }
     }
 
     /// Raises the limits of `sender`.
-    pub(crate) fn grant(self, sender: &mut SrtpSender) {
-        for (ssrc, limit) in self.0 {
-            sender.set_limit(ssrc, limit);
+    pub(crate) fn grant(&self, sender: &mut SrtpSender) {
+        for (ssrc, limit) in &self.limits {
+            sender.set_limit(*ssrc, *limit);
         }
+    }
+
+    /// Returns the standbys in other regions that must acknowledge this checkpoint, each with
+    /// [`Command::RaiseCeiling`](crate::command::Command::RaiseCeiling).
+    #[must_use]
+    pub fn remote_standbys(&self) -> &[NodeId] {
+        &self.remote_standbys
     }
 
     /// Returns true if no SRTP packet indices are reserved for any SSRC.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.limits.is_empty()
     }
 }

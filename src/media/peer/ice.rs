@@ -248,6 +248,8 @@ impl IceAgent {
             streams: Vec::new(),
             client_pwd: None,
             successor: None,
+            remote_successor: None,
+            ceilings: None,
         })
     }
 

@@ -11,7 +11,7 @@ pub(crate) mod transport;
 #[cfg(test)]
 mod tests;
 
-use flotilla_model::id::TrackSid;
+use flotilla_model::id::{NodeId, TrackSid};
 use minicbor::{Decode, Decoder, Encode};
 
 use crate::discard::Discard;
@@ -58,6 +58,13 @@ pub struct ParsedSnapshot {
 }
 
 impl ParsedSnapshot {
+    /// Drops the ceiling that protects the restore of `home`, because that node is the new home itself.
+    pub fn drop_ceiling_of(&mut self, home: NodeId) {
+        if let Some(ceilings) = &mut self.path.ceilings {
+            ceilings.retain(|ceiling| ceiling.standby != home);
+        }
+    }
+
     /// Drops the outgoing streams whose track is not allowed. Returns the tracks of the others.
     pub fn retain_tracks(&mut self, is_allowed: impl Fn(&TrackSid) -> bool) -> Vec<TrackSid> {
         self.path.streams.retain(|stream| is_allowed(&stream.track));
@@ -70,6 +77,17 @@ impl ParsedSnapshot {
 }
 
 impl ConnectionSnapshot {
+    /// Advances all indices by one skip, which belongs to a standby in the home's own region. A standby
+    /// in another region calls this before it restores the connection.
+    pub fn skip_local_standby(&mut self) {
+        self.transport.skip_rtcp(SRTCP_INDEX_SKIP);
+        for stream in self.path.iter_mut().flat_map(|path| &mut path.streams) {
+            stream.index += SRTP_INDEX_SKIP;
+            stream.repair_index += SRTP_INDEX_SKIP;
+            stream.repair_idle_restores = stream.repair_idle_restores.saturating_add(1);
+        }
+    }
+
     /// Parses the SDP offer and answer. This is slow, so do not call it on a media thread. Returns
     /// `None` if the snapshot lacks the ICE state or the SDP.
     #[must_use]

@@ -12,6 +12,7 @@ mod tests;
 
 use cipher::{Cipher, SessionKeys};
 use index::{Streams, Window};
+use minicbor::{Decode, Encode};
 
 use crate::discard::Discard;
 
@@ -125,11 +126,13 @@ impl SendState {
 
 /// The highest SRTP and SRTCP packet indices that a sender may use on one SSRC. The limit prevents
 /// index reuse after a takeover.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct IndexLimit {
     /// Highest SRTP index.
+    #[n(0)]
     pub rtp: u64,
     /// Highest SRTCP index.
+    #[n(1)]
     pub rtcp: u32,
 }
 
@@ -275,6 +278,7 @@ impl SrtpSender {
         if let Some(sent) = self.streams.get_or_insert(ssrc, is_forbidden) {
             let current = sent.limit.get_or_insert(limit);
             current.rtp = current.rtp.min(limit.rtp);
+            current.rtcp = current.rtcp.min(limit.rtcp);
         }
     }
 

@@ -544,6 +544,14 @@ impl State {
         let is_winner = match &present {
             Some(present) if present.is_forwarded() => true,
             Some(present) if present.presence.is_from(from) => **present != new,
+            // A standby in that region has taken over a session that this region still lists.
+            Some(present)
+                if present.sid == new.sid
+                    && present.epoch.term() < new.epoch.term()
+                    && self.all_read(18) =>
+            {
+                true
+            }
             // Skip a participant that is still waiting for its client to resume. The client may
             // have left, and a restarted region would bring the participant back.
             _ if new.presence.awaits_client => false,

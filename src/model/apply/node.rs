@@ -13,6 +13,10 @@ use crate::id::{BootId, Epoch, Identity, NodeId, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::participant::{LeaveReason, Participant, ParticipantState};
 
+/// Moves that a silent region may have made without this one's knowledge. Each has used a range of DTLS
+/// record numbers, so a standby in this region skips as many.
+const UNKNOWN_MOVES_MAX: u32 = 7;
+
 impl State {
     /// Registers or updates a node.
     ///
@@ -231,6 +235,7 @@ impl State {
         &mut self,
         context: &mut Context<'_>,
         moves: &[Rehome],
+        awaits_client: bool,
     ) -> Result<Reply, Rejection> {
         limit::check("moves", moves.len(), limit::MOVES_MAX)?;
         let mut valid: BTreeMap<&RoomName, BTreeMap<&Identity, &Rehome>> = BTreeMap::new();
@@ -258,8 +263,15 @@ impl State {
             let mut edit = self.edit(room, context.at);
             for (rehome, standby, arrival) in moves {
                 match arrival {
-                    Some((before, after)) => edit.replace(&before, after),
-                    None => edit.set_home(&rehome.identity, (rehome.home, standby), false),
+                    Some((before, mut after)) => {
+                        after.presence.awaits_client = awaits_client;
+                        if awaits_client {
+                            after.presence.moves =
+                                after.presence.moves.saturating_add(UNKNOWN_MOVES_MAX);
+                        }
+                        edit.replace(&before, after);
+                    }
+                    None => edit.set_home(&rehome.identity, (rehome.home, standby), awaits_client),
                 }
             }
             edit.recompute_routes();

@@ -287,6 +287,9 @@ impl Region {
         let timeout = sessions.config.resume_timeout;
         let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
         tasks.spawn(infallible(orphans));
+        if sessions.config.has_remote_standby_candidate {
+            tasks.spawn(infallible(sessions.takeover.clone().watch_regions()));
+        }
         tasks.spawn(infallible(sessions.audience.clone().leave_vacant_rooms()));
     }
 }
@@ -474,6 +477,7 @@ fn session_config(start: &Start, member: &Member) -> SessionConfig {
             .map(|address| format!("stun:{address}")),
         allow_pause: config.connectivity.congestion_control.allow_pause,
         fallback: config.connectivity.fallback,
+        has_remote_standby_candidate: config.has_remote_standby_candidate,
         has_safari_standby_candidate: config.has_safari_standby_candidate,
         has_ice_tcp: start.addresses.ice_tcp_port.is_some(),
         limits: SessionLimits {
@@ -497,6 +501,7 @@ fn session_config(start: &Start, member: &Member) -> SessionConfig {
         },
         ping_interval: Duration::from_secs(u64::from(config.ping_interval_s)),
         ping_timeout: Duration::from_secs(u64::from(config.ping_timeout_s)),
+        url_failover: config.regions.url_failover,
         auto_create: room.auto_create,
         room_defaults: RoomOptions {
             empty_timeout_ms: u64::from(room.empty_timeout) * 1000,

@@ -28,6 +28,7 @@ use super::task::{PendingClaim, Task};
 use super::{Link, Sessions};
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::inbox::Inbox;
+use crate::takeover::checkpoint::standbys_of;
 use crate::takeover::claim::Claim;
 use crate::takeover::{SessionRef, proxy};
 
@@ -395,8 +396,16 @@ impl Task {
             && self.session.is_restored_by_standby()
         {
             let session = self.session_ref(participant.epoch);
+            let mut standbys = standbys_of(&self.node.group.state(), &session.room, participant);
+            if !self.session.takes_remote_standby() {
+                standbys.remote = None;
+            }
             self.checkpoints
-                .update_standby(&session, participant, has_new_peers)
+                .update_standbys(
+                    &session,
+                    (participant.presence.moves, standbys),
+                    has_new_peers,
+                )
                 .await;
         }
     }

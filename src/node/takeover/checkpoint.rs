@@ -7,11 +7,12 @@
 //! With a standby candidate, a checkpoint also reserves further SRTP indexes, called send credit.
 //! The connection may use them only after the standby acknowledges the checkpoint.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use flotilla_control::takeover::credit::CreditTracker;
-use flotilla_media::command::{Command, Standby};
+use flotilla_control::takeover::credit::{CheckpointId, CreditTracker};
+use flotilla_media::command::{Command, Standby, Standbys};
 use flotilla_media::peer::credit::SendCredit;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
@@ -27,14 +28,17 @@ use crate::clock::wall_clock_ms;
 use crate::mesh::{Body, proto};
 use crate::shard::ShardCommand;
 
+/// Number of checkpoints whose acknowledgement by another region counts. A later one covers each older one.
+const UNCONFIRMED_MAX: usize = 4;
+
 /// Sends one session's takeover checkpoints to its standbys.
 pub(crate) struct CheckpointSender {
     takeover: Arc<Takeover>,
     /// The standbys that were already sent a full checkpoint. They now get only incremental
     /// checkpoints.
     synced: Vec<(NodeId, Option<BootId>)>,
-    /// The standby that the engine knows, if it was told.
-    standby: Option<Option<Box<Standby>>>,
+    /// The standbys that the engine knows, if it was told.
+    standbys: Option<Box<Standbys>>,
 }
 
 /// Identifies a standby's process. A standby that restarts has lost its checkpoints.
@@ -42,21 +46,32 @@ fn process(state: &State, standby: NodeId) -> (NodeId, Option<BootId>) {
     (standby, state.node(standby).map(|node| node.boot))
 }
 
-/// Returns the participant's standby, if both nodes offer standby candidates.
-fn standby_of(state: &State, room: &RoomName, participant: &Participant) -> Option<Box<Standby>> {
-    state
-        .nodes
-        .get(&participant.home)?
-        .standby_addresses
-        .first()?;
-    let node = state.nodes.get(&state.standby(participant)?)?;
-    let shard = node
-        .standby_addresses
-        .get(shard_of(room, node.standby_addresses.len()))?;
-    Some(Box::new(Standby {
-        id: (node.id, node.liveness_epoch()),
-        addresses: shard.0.clone(),
-    }))
+/// Returns those of the participant's standbys that offer candidates, if its home does too.
+pub(crate) fn standbys_of(state: &State, room: &RoomName, participant: &Participant) -> Standbys {
+    let describe = |id: Option<NodeId>| {
+        state
+            .nodes
+            .get(&participant.home)?
+            .standby_addresses
+            .first()?;
+        let node = state.node(id?)?;
+        let shard = node
+            .standby_addresses
+            .get(shard_of(room, node.standby_addresses.len()))?;
+        Some(Standby {
+            id: (node.id, node.liveness_epoch()),
+            addresses: shard.0.clone(),
+        })
+    };
+    let mut remote = describe(state.remote_standby(&participant.sid, participant.home));
+    // A home of version 0.1.0 would ignore the ceilings that it inherits.
+    if remote.is_some() && !state.all_read(18) {
+        remote = None;
+    }
+    Standbys {
+        local: describe(state.standby(participant)),
+        remote,
+    }
 }
 
 impl CheckpointSender {
@@ -64,41 +79,38 @@ impl CheckpointSender {
         Self {
             takeover,
             synced: Vec::new(),
-            standby: None,
+            standbys: None,
         }
     }
 
-    /// Tells the engine the standby of a client that takes its candidate, if that has changed
+    /// Tells the engine the standbys of a client that takes their candidates, if they have changed
     /// or the peer connections are new.
-    pub(crate) async fn update_standby(
+    pub(crate) async fn update_standbys(
         &mut self,
         session: &SessionRef,
-        participant: &Participant,
+        (moves, standbys): (u32, Standbys),
         has_new_peers: bool,
     ) {
-        let standby = standby_of(&self.takeover.group.state(), &session.room, participant);
-        let moves = participant.presence.moves;
-        let is_known = self
-            .standby
-            .as_ref()
-            .map_or(standby.is_none() && moves == 0, |known| {
-                !has_new_peers && *known == standby
-            });
+        let is_known = match &self.standbys {
+            Some(known) => !has_new_peers && **known == standbys,
+            None => standbys == Standbys::default() && moves == 0,
+        };
         if is_known {
             return;
         }
+        let standbys = Box::new(standbys);
         for peer in session.key.peers() {
-            let standby = standby.clone();
+            let standbys = standbys.clone();
             session
                 .shard
                 .command(Command::SetStandby {
                     peer,
                     moves,
-                    standby,
+                    standbys,
                 })
                 .await;
         }
-        self.standby = Some(standby);
+        self.standbys = Some(standbys);
     }
 
     /// Whether each of the participant's present standbys was sent its last checkpoint.
@@ -140,16 +152,32 @@ impl CheckpointSender {
             Target::Subscriber => (parts.subscriber, parts.subscriber_descriptions) = sealed,
         }
         let mut checkpoint = self.store(session, parts);
-        let mut successors = Vec::new();
-        if self.standby.is_some() {
+        let mut successors = credit.remote_standbys().to_vec();
+        if self.standbys.is_some() || !credit.is_empty() {
             self.takeover.store.with_credits(sid, target, |credits| {
                 let tracker = credits
+                    .as_mut()
+                    .map(|credits| std::mem::take(&mut credits.tracker))
+                    .unwrap_or_default();
+                let mut unconfirmed = credits
                     .take()
-                    .map(|credits| credits.tracker)
+                    .map(|credits| credits.unconfirmed)
                     .unwrap_or_default();
                 let session = session.clone();
                 let id = (session.epoch, checkpoint.number);
-                let credits = credits.insert(Box::new(Credits { session, tracker }));
+                // The acknowledgement of another connection's checkpoint must not reach this one.
+                unconfirmed.retain(|((epoch, _), _)| *epoch == id.0);
+                if !credit.remote_standbys().is_empty() {
+                    if unconfirmed.len() == UNCONFIRMED_MAX {
+                        unconfirmed.pop_front();
+                    }
+                    unconfirmed.push_back((id, credit.clone()));
+                }
+                let credits = credits.insert(Box::new(Credits {
+                    session,
+                    tracker,
+                    unconfirmed,
+                }));
                 credits.tracker.push(id, successor, credit);
                 if credits
                     .session
@@ -162,6 +190,9 @@ impl CheckpointSender {
                 successors.extend(credits.tracker.successors());
             });
         }
+        // A remote standby of a previous home can be a local one of this node.
+        successors.sort_unstable();
+        successors.dedup();
         checkpoint.ack = (!successors.is_empty()).then(|| proto::CheckpointAck {
             room: session.room.0.clone(),
             identity: session.identity.0.clone(),
@@ -237,11 +268,30 @@ impl CheckpointSender {
 pub(super) struct Credits {
     session: SessionRef,
     tracker: CreditTracker<SendCredit>,
+    /// The last checkpoints that a standby in another region should acknowledge.
+    unconfirmed: VecDeque<(CheckpointId, SendCredit)>,
 }
 
 impl Credits {
     pub(super) fn successors(&self) -> impl Iterator<Item = NodeId> {
         self.tracker.successors()
+    }
+
+    fn handle_ack(&mut self, from: NodeId, id: CheckpointId, target: Target) {
+        self.tracker.handle_ack(from, id);
+        self.grant(target);
+        let mut all = self.unconfirmed.iter();
+        if let Some((_, credit)) =
+            all.find(|(known, credit)| *known == id && credit.remote_standbys().contains(&from))
+        {
+            let command = Command::RaiseCeiling {
+                peer: self.session.key.peer(target),
+                standby: from,
+                credit: credit.clone(),
+            };
+            // A full queue may drop it, because the next acknowledgement covers this one.
+            let _ = self.session.shard.offer(ShardCommand::Engine(command));
+        }
     }
 
     fn grant(&mut self, target: Target) {
@@ -283,10 +333,7 @@ impl Takeover {
         self.store
             .with_credits(&ParticipantSid(ack.sid), target, |credits| {
                 if let Some(credits) = credits {
-                    credits
-                        .tracker
-                        .handle_ack(from, (Epoch(ack.epoch), ack.number));
-                    credits.grant(target);
+                    credits.handle_ack(from, (Epoch(ack.epoch), ack.number), target);
                 }
             });
     }

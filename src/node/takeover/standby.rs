@@ -31,7 +31,7 @@ const CHECKPOINT_DELAY: Duration = Duration::from_millis(20);
 /// it stops the keepalives.
 pub(crate) struct Reservation {
     pub(crate) key: SessionKey,
-    shard: ShardHandle,
+    pub(super) shard: ShardHandle,
 }
 
 impl Reservation {
@@ -64,8 +64,10 @@ impl Takeover {
             key: shards.new_session_key(),
             shard: shards.of_room(&checkpoint.room.as_str().into()).clone(),
         };
-        let is_ours =
-            |path: &PathSnapshot| path.successor.is_some_and(|(node, _)| node == self.node);
+        let is_ours = |path: &PathSnapshot| {
+            let mut successors = path.successor.iter().chain(&path.remote_successor);
+            successors.any(|(node, _)| *node == self.node)
+        };
         for (target, sealed) in TARGETS
             .into_iter()
             .zip([&checkpoint.publisher, &checkpoint.subscriber])
@@ -175,6 +177,18 @@ impl Takeover {
         participant: &Participant,
         replaced: Epoch,
     ) -> Option<Vec<(Target, ConnectionSnapshot)>> {
+        if participant.has_signalling() && !participant.presence.awaits_client {
+            return None;
+        }
+        self.restorable(participant, replaced)
+    }
+
+    /// Returns the connections of a participant's checkpoint, if this node may restore all of them after a move from `replaced`.
+    pub(super) fn restorable(
+        &self,
+        participant: &Participant,
+        replaced: Epoch,
+    ) -> Option<Vec<(Target, ConnectionSnapshot)>> {
         let sid = &participant.sid;
         let stored = self.store.checkpoint(sid)?;
         let checkpoint = CheckpointInfo {
@@ -188,9 +202,7 @@ impl Takeover {
             &[checkpoint],
         )
         .mode;
-        if mode != Mode::Standby
-            || participant.has_signalling() && !participant.presence.awaits_client
-        {
+        if mode != Mode::Standby {
             return None;
         }
         let successor = (
@@ -210,9 +222,13 @@ impl Takeover {
                 continue;
             };
             let mut snapshot: ConnectionSnapshot = self.cipher.open(sid, snapshot)?;
-            let path = snapshot
-                .path
-                .filter(|path| path.successor == Some(successor))?;
+            let path = snapshot.path.as_ref()?;
+            if path.remote_successor == Some(successor) {
+                snapshot.skip_local_standby();
+            } else if path.successor != Some(successor) {
+                return None;
+            }
+            let path = snapshot.path?;
             snapshot.path = Some(path.aged(received_at.elapsed() + CHECKPOINT_DELAY));
             snapshot.descriptions = Some(self.cipher.open(sid, descriptions)?);
             opened.push((target, snapshot));

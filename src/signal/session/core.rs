@@ -20,6 +20,7 @@ use crate::media::{self, Quirks};
 use crate::quirks::{is_webkit, quirks, resumes_on_close};
 use crate::roster::Infos;
 use crate::token::Claims;
+use flotilla_model::media::CandidateDelivery;
 
 #[derive(Debug)]
 pub(super) struct Core {
@@ -38,6 +39,8 @@ pub(super) struct Core {
     /// `LeaveRequest`.
     pub(super) resumes_on_close: bool,
     pub(super) single: bool,
+    /// Whether this node's region had a backup region at the join.
+    pub(super) has_backup_region: bool,
     /// Whether video may pause when its lowest layer does not fit the client's bandwidth.
     pub(super) allows_pause: bool,
     pub(super) quirks: Quirks,
@@ -103,6 +106,7 @@ impl Core {
             sdk: 0,
             resumes_on_close: false,
             single: false,
+            has_backup_region: false,
             quirks: Quirks::default(),
             connected: true,
             lease_expired: false,
@@ -151,6 +155,14 @@ impl Core {
             self.quirks.standby_candidate = None;
         }
         self.resumes_on_close = resumes_on_close(client);
+    }
+
+    /// Whether the client gets a standby's candidate in the backup region too. Only libwebrtc shows that
+    /// standby when it has lost its home.
+    pub(super) fn takes_remote_standby(&self) -> bool {
+        self.config.has_remote_standby_candidate
+            && self.quirks.standby_candidate == Some(CandidateDelivery::Trickle)
+            && self.sdk != livekit_protocol::client_info::Sdk::Go as i32
     }
 
     /// Codecs that the client may publish with, in LiveKit's order: VP8, other video, audio.

@@ -310,7 +310,7 @@ impl Live {
             alternative_url: String::new(),
             client_configuration: Some(self.fallback.client_configuration()),
             server_region: config.region.clone(),
-            ping_timeout: config.ping_timeout.as_secs() as i32,
+            ping_timeout: self.ping_timeout(core).as_secs() as i32,
             ping_interval: config.ping_interval.as_secs() as i32,
             server_info: Some(convert::server_info(config)),
             sif_trailer: convert::sif_trailer(&self.room.sid),

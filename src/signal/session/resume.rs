@@ -109,6 +109,9 @@ impl Session {
 
 impl Live {
     pub(super) fn wait_for_resume(&mut self, by: Instant) {
+        let by = self
+            .socketless
+            .map_or(by, |socketless| by.max(socketless.stays_until));
         self.resume_by = Some(self.resume_by.map_or(by, |earlier| earlier.min(by)));
     }
 

@@ -67,6 +67,7 @@ impl Engine {
             }
         };
         peer.negotiation.set_quirks(quirks);
+        peer.inherit_ceilings(from.path.ceilings.take().unwrap_or_default());
         for stream in from
             .path
             .streams

@@ -4,15 +4,17 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use flotilla_model::id::NodeId;
 use flotilla_model::media::{CandidateDelivery, CandidateProtocol};
 
-use crate::command::Standby;
+use crate::command::{Standby, Standbys};
 use crate::engine::peer::Peer;
 use crate::engine::{Engine, EngineConfig};
 use crate::event::Event;
 use crate::id::PeerId;
 use crate::path::PathKind;
 use crate::peer::credit::SendCredit;
+use crate::peer::credit::ceiling::{Ceiling, Ceilings};
 use crate::peer::ice::{Candidate, candidate};
 use crate::peer::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
 
@@ -21,11 +23,12 @@ const CREDIT_MIN: u64 = SRTP_INDEX_SKIP / 4;
 /// How long the engine waits for credit before it does so.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection's standby, and what the last checkpoint told it.
+/// A connection's standbys, and what the last checkpoint told them.
 #[derive(Default)]
 pub(crate) struct StandbyState {
     moves: u32,
-    standby: Option<Box<Standby>>,
+    standbys: Standbys,
+    ceilings: Ceilings,
     /// The ICE session, without streams.
     path: Option<PathSnapshot>,
     streams: Vec<SentStream>,
@@ -36,23 +39,35 @@ pub(crate) struct StandbyState {
 }
 
 impl StandbyState {
-    /// Returns the standby's candidates. Hosts may share an address, such as that of a container bridge.
+    /// Returns the standby in the backup region, once checkpoints name it.
+    fn named_remote(&self) -> Option<&Standby> {
+        self.standbys
+            .remote
+            .as_ref()
+            .filter(|standby| self.ceilings.may_name(standby.id.0))
+    }
+
+    /// Returns the standbys' candidates. Hosts may share an address, such as that of a container bridge.
     fn candidates<'a>(
         &'a self,
         config: &'a EngineConfig,
         is_wanted: impl Fn(&SocketAddr) -> bool + Copy,
     ) -> impl Iterator<Item = Candidate> {
-        self.standby.iter().flat_map(move |standby| {
-            let (_, liveness) = standby.id;
-            let addresses = standby.addresses.iter().copied().filter(is_wanted);
-            addresses
-                .filter(|address| !config.candidates.contains(&Candidate::Udp(*address)))
-                .map(move |address| Candidate::Ranked {
-                    address,
-                    rank: self.moves.saturating_mul(2) | 1,
-                    salt: liveness.boot.0 as u32 ^ liveness.returns,
-                })
-        })
+        self.standbys
+            .local
+            .iter()
+            .chain(self.named_remote())
+            .flat_map(move |standby| {
+                let (_, liveness) = standby.id;
+                let addresses = standby.addresses.iter().copied().filter(is_wanted);
+                addresses
+                    .filter(|address| !config.candidates.contains(&Candidate::Udp(*address)))
+                    .map(move |address| Candidate::Ranked {
+                        address,
+                        rank: self.moves.saturating_mul(2) | 1,
+                        salt: liveness.boot.0 as u32 ^ liveness.returns,
+                    })
+            })
     }
 }
 
@@ -91,11 +106,33 @@ impl Peer {
     /// Returns the ICE session, if the standby can continue it.
     fn standby_path(&self) -> Option<PathSnapshot> {
         let state = self.standby.as_ref()?;
-        let successor = Some(state.standby.as_ref()?.id);
+        let successor = state.standbys.local.as_ref().map(|standby| standby.id);
+        let remote_successor = state.named_remote().map(|standby| standby.id);
+        successor.or(remote_successor)?;
         let path = self.ice_snapshot()?;
         let is_settled = path.credentials.len() == 1 && !self.transport.is_inherited();
         let is_direct = matches!(path.kind, PathKind::Udp(_));
-        (is_settled && is_direct && !state.is_starved).then_some(PathSnapshot { successor, ..path })
+        (is_settled && is_direct && !state.is_starved).then_some(PathSnapshot {
+            successor,
+            remote_successor,
+            ..path
+        })
+    }
+
+    /// Returns the ceilings that the next home inherits.
+    pub(crate) fn ceilings(&self) -> Option<Vec<Ceiling>> {
+        self.standby.as_ref()?.ceilings.export()
+    }
+
+    /// Keeps a restored connection below the ceilings of its previous home.
+    pub(super) fn inherit_ceilings(&mut self, ceilings: Vec<Ceiling>) {
+        if let Some(sender) = self.transport.sender()
+            && !ceilings.is_empty()
+        {
+            let state = self.standby.get_or_insert_default();
+            state.ceilings = Ceilings::inherit(ceilings);
+            state.ceilings.apply(sender);
+        }
     }
 }
 
@@ -106,19 +143,19 @@ impl Engine {
         self.standbys.is_reachable(id)
     }
 
-    pub(crate) fn set_standby(
-        &mut self,
-        now: Instant,
-        id: PeerId,
-        moves: u32,
-        standby: Option<Box<Standby>>,
-    ) {
+    /// Probes the client of a connection that this node may restore, because its home's region is silent.
+    /// Returns whether the client has shown that it has lost its home too. Repeat the call while the silence lasts.
+    pub fn probe_client(&mut self, now: Instant, id: PeerId) -> bool {
+        self.standbys.probe(now, id)
+    }
+
+    pub(crate) fn set_standby(&mut self, now: Instant, id: PeerId, moves: u32, standbys: Standbys) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
         let state = peer.standby.get_or_insert_default();
         state.moves = moves;
-        state.standby = standby;
+        state.standbys = standbys;
         if peer.transport.is_connected() {
             self.checkpoint_soon(now, id);
         }
@@ -180,23 +217,46 @@ impl Engine {
             }
             peer.deadline = Some(now);
         }
-        let credit = if state.is_starved {
+        let mut credit = if state.is_starved {
             SendCredit::default()
         } else {
             SendCredit::reserve(sender, &streams)
         };
+        let remote = state.standbys.remote.as_ref().map(|standby| standby.id.0);
+        state.ceilings.record(now, remote, &mut credit);
+        // A local standby needs one more skip below the ceiling.
+        for stream in streams.iter().filter(|stream| {
+            state
+                .ceilings
+                .is_near(now, stream, SRTP_INDEX_SKIP + CREDIT_MIN)
+        }) {
+            tracing::info!(
+                peer = id.0,
+                "the standby in the backup region acknowledges no checkpoint; negotiating new SSRCs"
+            );
+            peer.negotiation.renew_ssrcs(now, &stream.track);
+            peer.deadline = Some(now);
+        }
         // A blocked stream appears idle, but only another checkpoint can raise its limit.
         peer.checkpoint.is_urgent |= self
             .router
             .block_streams(id, |ssrc| sender.is_blocked(ssrc));
         state.streams.clone_from(&streams);
         let path = peer.standby_path();
+        let ceilings = peer.ceilings();
         if std::mem::replace(&mut peer.standby.as_mut()?.path, path.clone()) != path {
             for event in self.trickle_standby(id).unwrap_or_default() {
                 self.push_event(event);
             }
         }
-        Some((path.map(|path| PathSnapshot { streams, ..path }), credit))
+        Some((
+            path.map(|path| PathSnapshot {
+                streams,
+                ceilings,
+                ..path
+            }),
+            credit,
+        ))
     }
 
     fn trickle_standby(&self, id: PeerId) -> Option<Vec<Event>> {
@@ -220,18 +280,36 @@ impl Engine {
 
     /// Raises a peer's SRTP packet index limits, and resumes the streams that were blocked at their
     /// limit.
-    pub(crate) fn grant_credit(&mut self, now: Instant, id: PeerId, credit: SendCredit) {
+    pub(crate) fn grant_credit(&mut self, now: Instant, id: PeerId, credit: &SendCredit) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
         if let Some((state, sender)) = peer.standby.as_mut().zip(peer.transport.sender()) {
             credit.grant(sender);
+            state.ceilings.apply(sender);
             self.router
                 .block_streams(id, |ssrc| sender.is_blocked(ssrc));
             state.awaits_credit = None;
-            if std::mem::take(&mut state.is_starved) {
+            if std::mem::take(&mut state.is_starved) | state.ceilings.handle_grant(credit) {
                 self.checkpoint_soon(now, id);
             }
+        }
+    }
+
+    /// Takes a remote standby's acknowledgement. The next grant lets the streams use the higher ceiling.
+    pub(crate) fn raise_ceiling(
+        &mut self,
+        now: Instant,
+        id: PeerId,
+        standby: NodeId,
+        credit: &SendCredit,
+    ) {
+        let state = self
+            .peers
+            .get_mut(&id)
+            .and_then(|peer| peer.standby.as_mut());
+        if state.is_some_and(|state| state.ceilings.handle_ack(standby, credit)) {
+            self.checkpoint_soon(now, id);
         }
     }
 }

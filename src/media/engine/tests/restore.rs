@@ -3,7 +3,7 @@
 
 use super::takeover::{Call, Protocol};
 use super::*;
-use crate::command::Standby;
+use crate::command::{Standby, Standbys};
 use crate::event::Urgency;
 use crate::peer::snapshot::SRTP_INDEX_SKIP;
 use flotilla_model::media::CandidateDelivery;
@@ -19,6 +19,10 @@ impl Call {
 
     /// Makes the engine after `home` the standby of both clients.
     fn set_standby(&mut self, home: usize) {
+        self.set_standbys(home, None);
+    }
+
+    fn set_standbys(&mut self, home: usize, remote: Option<Standby>) {
         let node = flotilla_model::fixture::node(home as u64 + 2);
         for client in [self.alice, self.bob] {
             let standby = Standby {
@@ -30,10 +34,32 @@ impl Call {
                 Command::SetStandby {
                     peer: peer(client),
                     moves: home as u32,
-                    standby: Some(Box::new(standby)),
+                    standbys: Box::new(Standbys {
+                        local: Some(standby),
+                        remote: remote.clone(),
+                    }),
                 },
             );
         }
+    }
+
+    /// Acknowledges Bob's last checkpoint, as his local standby does.
+    fn grant_credit(&mut self, home: usize) {
+        let mut events = self.world.events.iter().rev();
+        let grant = events.find_map(|(_, event)| match event {
+            Event::Checkpoint {
+                peer: id,
+                credit,
+                urgency: Urgency::Periodic | Urgency::Urgent,
+                ..
+            } if *id == peer(self.bob) => Some(Command::GrantCredit {
+                peer: *id,
+                credit: credit.clone(),
+            }),
+            _ => None,
+        });
+        self.world.command(home, grant.expect("a checkpoint"));
+        self.world.run(Duration::from_millis(100));
     }
 
     /// Kills engine `from`, and restores the last checkpoints on engine `to`.
@@ -198,27 +224,49 @@ fn rtp_pauses_without_send_credit_if_the_client_does_not_renegotiate() {
     call.world.clients[call.bob].rtp.clear();
     // The first acknowledgement ends the starvation, and the second brings credit.
     for _ in 0..2 {
-        let mut events = call.world.events.iter().rev();
-        let grant = events.find_map(|(_, event)| match event {
-            Event::Checkpoint {
-                peer: id,
-                credit,
-                urgency: Urgency::Periodic | Urgency::Urgent,
-                ..
-            } if *id == peer(call.bob) => Some(Command::GrantCredit {
-                peer: *id,
-                credit: credit.clone(),
-            }),
-            _ => None,
-        });
-        call.world.command(0, grant.expect("a checkpoint"));
-        call.world.run(Duration::from_millis(100));
+        call.grant_credit(0);
     }
     call.play(end..end + 200);
     let after = call.received();
     for (ssrc, before) in before {
         let gap = after[&ssrc][0].wrapping_sub(before[before.len() - 1]);
         assert!(gap < 100, "a paused stream used {gap} sequence numbers");
+    }
+}
+
+#[test]
+fn local_standby_stays_below_the_indices_of_a_restore_in_the_backup_region() {
+    let far = flotilla_model::fixture::node(9);
+    let remote = Standby {
+        id: (far.id, far.liveness_epoch()),
+        addresses: vec![world::engine_address(2)],
+    };
+    let mut call = Call::with_standby(Protocol::V1);
+    call.play(0..60);
+    call.set_standbys(0, Some(remote.clone()));
+    call.world.run(Duration::from_millis(100));
+    call.grant_credit(0);
+    let stored = call.world.standby_snapshot(call.bob).expect("a checkpoint");
+    assert_eq!(stored.path.remote_successor, Some(remote.id));
+
+    call.restore_on_standby(0, 1);
+    call.world.run(Duration::from_millis(200));
+    call.move_all(1, true);
+    call.set_standby(1);
+    call.world.run(Duration::from_millis(200));
+    for start in (60..SRTP_INDEX_SKIP as u16 + 2_000).step_by(1_000) {
+        call.grant_credit(1);
+        call.play(start..start + 1_000);
+    }
+    let received = call.received();
+    assert_eq!(stored.path.streams.len(), 2, "audio and video");
+    for stream in &stored.path.streams {
+        let last = received[&stream.ssrc].last().expect("packets arrived");
+        let used = u64::from(last.wrapping_sub(stream.index as u16));
+        assert!(
+            (2 * SRTP_INDEX_SKIP - 100..=2 * SRTP_INDEX_SKIP).contains(&used),
+            "{used} indices"
+        );
     }
 }
 

@@ -10,6 +10,10 @@ use std::time::{Duration, Instant};
 
 use rand::Rng;
 
+mod probe;
+
+use probe::Probe;
+
 use super::message::{OwnCheck, Request, Role};
 use super::{Credentials, REMOTES_MAX, UFRAG_LEN, request_ufrag};
 use crate::discard::Discard;
@@ -53,6 +57,7 @@ struct Session {
     heard_at: Instant,
     keepalive_at: Instant,
     transaction: [u8; 12],
+    probe: Option<Probe>,
 }
 
 impl Session {
@@ -113,6 +118,7 @@ impl StandbyTable {
             heard_at: now,
             keepalive_at: now + KEEPALIVE_INTERVAL,
             transaction: [0; 12],
+            probe: None,
         };
         self.sessions.insert(id, session);
         self.scan_at.get_or_insert(now + SCAN_INTERVAL);
@@ -130,6 +136,24 @@ impl StandbyTable {
         }
         self.by_transaction.remove(&session.transaction);
         Some(session.path())
+    }
+
+    /// Starts or continues a session's [`Probe`]. Returns whether the client has shown since the last such
+    /// result that it has lost its home.
+    pub(crate) fn probe(&mut self, now: Instant, id: PeerId) -> bool {
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return false;
+        };
+        session.probe.take_if(|probe| probe.has_ended(now));
+        // After a refusal, the client checks this node again only once it gets a check.
+        if session.probe.is_none() {
+            session.keepalive_at = now;
+            self.scan_at = Some(now);
+        }
+        session
+            .probe
+            .get_or_insert_with(|| Probe::new(now))
+            .poll(now)
     }
 
     /// Returns the verified sources of the session that a check or a response names.
@@ -196,7 +220,15 @@ impl StandbyTable {
         };
         let mut request = Request::parse(bytes)?;
         request.verify(&session.local.pwd)?;
-        transmits.push(from, &request.forbidden(&session.local.pwd)?);
+        let is_probed_path = from == session.path();
+        match session
+            .probe
+            .as_mut()
+            .filter(|probe| is_probed_path && !probe.has_ended(now))
+        {
+            Some(probe) => probe.handle_check(now),
+            None => _ = transmits.push(from, &request.forbidden(&session.local.pwd)?),
+        }
         if is_direct {
             session.sources.retain(|known| *known != from);
             if session.sources.len() == REMOTES_MAX {
@@ -254,7 +286,13 @@ impl StandbyTable {
                 let is_overdue = !session.sources.is_empty()
                     && now > session.heard_at + KEEPALIVE_INTERVAL * 3 / 2;
                 session.keepalive_at = now
-                    + if is_overdue {
+                    + if session
+                        .probe
+                        .as_ref()
+                        .is_some_and(|probe| !probe.has_ended(now))
+                    {
+                        SCAN_INTERVAL
+                    } else if is_overdue {
                         2 * SCAN_INTERVAL
                     } else {
                         KEEPALIVE_INTERVAL
@@ -309,6 +347,8 @@ mod tests {
             kind: PathKind::default(),
             streams: Vec::new(),
             successor: None,
+            remote_successor: None,
+            ceilings: None,
         }
     }
 
@@ -357,6 +397,21 @@ mod tests {
             Err(Discard::UnknownPeer)
         );
         assert!(queue.is_empty());
+    }
+
+    #[test]
+    fn probed_client_gets_a_keepalive_and_no_refusal_until_the_probe_ends() {
+        let now = crate::test_epoch();
+        let mut table = StandbyTable::default();
+        let queue = &mut TransmitQueue::new(1024);
+        table.insert(now, ID, checkpoint(), queue);
+        assert!(!table.probe(now, ID));
+        table.handle_timeout(now, &mut rand_chacha::ChaCha8Rng::seed_from_u64(1), queue);
+        let check = Check::new(&credentials("ours"), false).bytes();
+        for (at, datagrams) in [(now, 1), (now + KEEPALIVE_INTERVAL, 2)] {
+            assert_eq!(table.handle_check(at, address(7, 1), &check, queue), Ok(()));
+            assert_eq!(queue.datagrams().len(), datagrams);
+        }
     }
 
     #[test]

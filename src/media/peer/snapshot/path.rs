@@ -12,6 +12,7 @@ use flotilla_model::media::Settings;
 use minicbor::{Decode, Decoder, Encode, decode};
 
 use crate::path::{Local, Path, PathKind};
+use crate::peer::credit::ceiling::Ceiling;
 
 /// Maximum number of outgoing RTP streams in a `PathSnapshot`. A client has at most 250
 /// subscriptions.
@@ -24,7 +25,7 @@ const GENERATIONS_MAX: usize = 3;
 ///
 /// The previous home may use [at most this many indices](crate::peer::credit) after a
 /// checkpoint. Receivers tolerate a jump below 2^15 (RFC 3711 §3.3.1), which leaves room for three
-/// consecutive takeovers.
+/// consecutive skips. A standby in another region makes two.
 pub const SRTP_INDEX_SKIP: u64 = 1 << 13;
 
 /// Number of SRTCP indices that a new home skips, because the previous home may have used them.
@@ -61,6 +62,12 @@ pub struct PathSnapshot {
     /// The client's ICE password, with which a standby signs its checks.
     #[n(7)]
     pub(crate) client_pwd: Option<String>,
+    /// The node of the backup region that may restore this state too, above the ceiling.
+    #[n(8)]
+    pub remote_successor: Option<(NodeId, LivenessEpoch)>,
+    /// The indices that a new home must not exceed, because a node of another region may restore them.
+    #[n(9)]
+    pub(crate) ceilings: Option<Vec<Ceiling>>,
 }
 
 /// The outbound RTP state of one subscription.
@@ -162,7 +169,7 @@ impl PathSnapshot {
     }
 
     fn is_valid(&self) -> bool {
-        let index_max = (1 << 48) - 1 - SRTP_INDEX_SKIP;
+        let index_max = (1 << 48) - 1 - 2 * SRTP_INDEX_SKIP;
         let in_range = |index: u64| index <= index_max;
         (1..=GENERATIONS_MAX).contains(&self.credentials.len())
             && self.streams.len() <= STREAMS_MAX

@@ -73,6 +73,8 @@ fn snapshot() -> ConnectionSnapshot {
             client: SocketAddr::from(([192, 0, 2, 7], 300)),
             kind: PathKind::Udp(2),
             streams: vec![stream],
+            remote_successor: None,
+            ceilings: None,
             client_pwd: Some("p".into()),
             successor: None,
         }),
@@ -183,7 +185,10 @@ fn takeover_snapshot_decodes_with_unknown_fields_added_or_optional_fields_omitte
     transport[0] += 2;
     transport.extend(NULL.repeat(2));
     let transport = with_new_field(transport);
-    let path = with_new_field(encode(&snapshot().path));
+    let mut path = encode(&snapshot().path);
+    path[0] += 2;
+    path.extend(NULL.repeat(2));
+    let path = with_new_field(path);
     let descriptions = with_new_field(encode(&snapshot().descriptions));
     let newer = with_new_field(record(&[&transport, &path, &descriptions]));
     assert_eq!(decode(&newer), Ok(snapshot()));

@@ -150,6 +150,10 @@ impl TransportSnapshot {
         self.0.delivered.as_deref().unwrap_or_default()
     }
 
+    pub(super) const fn skip_rtcp(&mut self, indices: u32) {
+        self.0.rtcp_sent = self.0.rtcp_sent.saturating_add(indices);
+    }
+
     pub(crate) const fn with_bandwidth(mut self, bandwidth: Option<BandwidthSnapshot>) -> Self {
         self.0.bandwidth = bandwidth;
         self

@@ -23,6 +23,7 @@ use minicbor::{Decode, Encode};
 
 use super::rejoin;
 use super::reorder::ReorderBuffer;
+use super::socketless::Loss;
 use crate::config::SessionConfig;
 use crate::connect::Reconnect;
 use crate::data::DataOut;
@@ -218,6 +219,17 @@ impl Session {
     #[must_use]
     pub const fn is_restored_by_standby(&self) -> bool {
         self.core.quirks.standby_candidate.is_some()
+    }
+
+    /// Whether a standby in the backup region does so too, if this node's region is lost.
+    #[must_use]
+    pub fn takes_remote_standby(&self) -> bool {
+        self.core.takes_remote_standby()
+    }
+
+    /// Tells a joining session whether this node's region has a backup region.
+    pub const fn set_has_backup_region(&mut self, has_backup_region: bool) {
+        self.core.has_backup_region = has_backup_region;
     }
 
     /// Returns whether [`Self::snapshot`] changed since the last call.
@@ -498,7 +510,16 @@ impl Adoption {
             live.create_peers(core, None);
         }
         if !core.connected {
-            live.run_socketless(core);
+            let has_lost_region =
+                self.is_standby && live.epoch.term() != self.proposed_epoch.term();
+            live.run_socketless(
+                core,
+                if has_lost_region {
+                    Loss::Region
+                } else {
+                    Loss::Node
+                },
+            );
         }
         live.compare_restored_tracks(core, restored);
         if reattaches {

@@ -9,6 +9,7 @@ use flotilla_model::event::RoomEvent;
 use livekit_protocol::client_info::Sdk;
 
 use crate::media::{self, Target, Withheld};
+use crate::quirks::{has_rust_core, needs_exact_replay};
 use crate::session::core::Core;
 use crate::session::live::Live;
 
@@ -24,23 +25,71 @@ const ICE_FAILURE_DELAY: Duration = Duration::from_secs(20);
 /// A signal message of this age may have stopped in a frozen forwarder. A home notices that after about 3 s.
 const FORWARDER_LOSS_DELAY: Duration = Duration::from_secs(5);
 
+/// Time for a client to resume or to join again, once its URL leads to a working region.
+const RETURN_TIME: Duration = Duration::from_secs(30);
+/// The least time that a participant stays after the loss of its region, as it does without a standby.
+const STAY_MIN: Duration = Duration::from_secs(60);
+/// Margin between the failover of a URL and the earliest ping timeout.
+const FAILOVER_MARGIN: Duration = Duration::from_secs(5);
+/// Linux gives up an unanswered TCP connection after about 15 minutes. Older SDKs on the Rust core resume only then.
+const TCP_TIMEOUT: Duration = Duration::from_secs(17 * 60);
+
+/// What a client's signal connection has led to.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::session) enum Loss {
+    /// A failed node. The client's URL leads to another one at once.
+    Node,
+    /// A silent region. The client's URL leads there until its failover.
+    Region,
+}
+
 /// The state of a session whose client may not know that its signal connection is gone.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::session) struct Socketless {
+    /// From when a resume can succeed.
     since: Instant,
+    /// The participant stays at least until then, also without media.
+    pub(in crate::session) stays_until: Instant,
     /// When to prompt the resume. `None` once that has happened.
     pub(in crate::session) prompt_at: Option<Instant>,
 }
 
 impl Live {
+    /// Returns the ping timeout for the join response. SDKs on the Rust core try only one resume, so theirs
+    /// outlasts the failover of a lost region's URL. Clients whose messages wait for that resume are exempt.
+    pub(in crate::session) fn ping_timeout(&self, core: &Core) -> Duration {
+        let config = &core.config;
+        let client = &self.me.client;
+        let can_wait = core.has_backup_region
+            && core.takes_remote_standby()
+            && core.kind.is_logged()
+            && !needs_exact_replay(client);
+        if can_wait && has_rust_core(client) && !config.url_failover.is_zero() {
+            return config
+                .ping_timeout
+                .max(config.url_failover + config.ping_interval + FAILOVER_MARGIN);
+        }
+        config.ping_timeout
+    }
+
     /// Continues without a signal connection, for as long as ICE works.
-    pub(in crate::session) fn run_socketless(&mut self, core: &mut Core) {
+    pub(in crate::session) fn run_socketless(&mut self, core: &mut Core, loss: Loss) {
         core.connected = false;
         core.media(media::Command::PauseNegotiation);
         self.fallback.handle_node_failure();
+        let failover = core.config.url_failover;
+        let (delay, stay) = match loss {
+            Loss::Node => (Duration::ZERO, Duration::ZERO),
+            Loss::Region if has_rust_core(&self.me.client) => {
+                (TCP_TIMEOUT, STAY_MIN.max(failover + RETURN_TIME))
+            }
+            Loss::Region => (failover, STAY_MIN.max(failover + RETURN_TIME)),
+        };
+        let since = core.now + delay;
         self.socketless = Some(Socketless {
-            since: core.now,
-            prompt_at: Some(core.now + PROMPT_DELAY_MAX),
+            since,
+            stays_until: core.now + stay,
+            prompt_at: Some(since + PROMPT_DELAY_MAX),
         });
         // These SDKs resume when ICE is merely disconnected, so the prompt costs them no media.
         let is_free = matches!(Sdk::try_from(core.sdk), Ok(Sdk::Swift | Sdk::Flutter));
@@ -54,7 +103,7 @@ impl Live {
 
     /// As [`Self::run_socketless`], but the failed node may have the last messages to the client.
     pub(in crate::session) fn handle_forwarder_lost(&mut self, core: &mut Core) {
-        self.run_socketless(core);
+        self.run_socketless(core, Loss::Node);
         let is_recent = |at| core.now < at + FORWARDER_LOSS_DELAY;
         if self.unconfirmed_change_at.is_some_and(is_recent) {
             self.prompt_resume_soon(core);
