@@ -440,7 +440,7 @@ impl State {
             Command::Restrict { key, before } => {
                 let restriction = Revocation {
                     before: *before,
-                    until: context.at.after(crate::limit::REVOCATION_MS),
+                    until: context.at.after(key.lifetime_ms()),
                     viewers_until: None,
                 };
                 self.merge_restriction(context, *key, restriction);

@@ -79,6 +79,16 @@ impl RevocationKey {
         }
     }
 
+    /// Returns how long the restriction is stored. A full map drops what expires first, so a flood of stops or
+    /// deletions replaces no revocation before its last day.
+    pub(crate) fn lifetime_ms(self) -> u64 {
+        if [Self::DELETION, Self::STOP].contains(&self.identity) {
+            crate::limit::OUTAGE_TOMBSTONE_MS
+        } else {
+            crate::limit::REVOCATION_MS
+        }
+    }
+
     pub(crate) fn is_deletion(self) -> bool {
         self.identity == Self::DELETION
     }

@@ -81,6 +81,9 @@ impl State {
         if !self.all_read(18) {
             return;
         }
+        if !before.all_read(18) {
+            names.extend(self.rooms.keys().cloned());
+        }
         let [old, open] = [before, self].map(Self::open_operations);
         names.extend(
             changes(&old, &open).filter_map(|(_, old, new)| Some(old.or(new)?.room.clone())),

@@ -545,10 +545,12 @@ impl State {
             Some(present) if present.is_forwarded() => true,
             Some(present) if present.presence.is_from(from) => **present != new,
             // A standby in that region has taken over a session that this region still lists.
+            // Only such a move skips that many.
             Some(present)
                 if present.sid == new.sid
                     && present.epoch.term() < new.epoch.term()
-                    && self.all_read(18) =>
+                    && new.presence.moves.saturating_sub(present.presence.moves)
+                        > super::node::UNKNOWN_MOVES_MAX =>
             {
                 true
             }

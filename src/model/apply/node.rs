@@ -15,7 +15,7 @@ use crate::participant::{LeaveReason, Participant, ParticipantState};
 
 /// Moves that a silent region may have made without this one's knowledge. Each has used a range of DTLS
 /// record numbers, so a standby in this region skips as many.
-const UNKNOWN_MOVES_MAX: u32 = 7;
+pub(super) const UNKNOWN_MOVES_MAX: u32 = 7;
 
 impl State {
     /// Registers or updates a node.

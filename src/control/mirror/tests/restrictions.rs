@@ -1,7 +1,7 @@
 //! Tests that revocations, deletions and stops hold between regions, and of the search for a room.
 
 use flotilla_model::holders::RoomHash;
-use flotilla_model::limit::EMPTY_HOLD_MS;
+use flotilla_model::limit::{EMPTY_HOLD_MS, OUTAGE_TOMBSTONE_MS};
 use flotilla_model::operation::{Operation, Stage};
 
 use super::holders::{egress, having, pass, ring};
@@ -151,6 +151,11 @@ fn stop_in_the_backup_region_outlasts_a_later_report_and_passes_a_cut_link() {
     replicate(&mut sites, 1, 2);
     replicate(&mut sites, 2, 0);
     assert!(sites[0].state.is_stopped(&active));
+    pass(&mut sites, OUTAGE_TOMBSTONE_MS + 1);
+    assert!(
+        !sites[0].state.is_stopped(&active),
+        "it expires before revocations do"
+    );
 }
 
 #[test]
