@@ -139,9 +139,7 @@ pub fn silent_regions(
         .others()
         .map(|(region, _)| region)
         .filter(move |region| {
-            regions
-                .backups(region)
-                .any(|backup| Some(backup) == regions.own_name())
+            regions.is_backup_of(region)
                 && state.has_clients_in(region)
                 && !state.nodes_in(region).any(|node| answers(node.id))
         })

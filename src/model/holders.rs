@@ -198,9 +198,15 @@ impl Regions {
     /// Whether this region is a backup region of one of the room's other holders.
     #[must_use]
     pub fn backs_up(&self, room: RoomHash) -> bool {
-        let holders = self.other_holders(room).into_iter();
-        holders
-            .flat_map(|holder| self.backups(holder))
+        self.other_holders(room)
+            .into_iter()
+            .any(|holder| self.is_backup_of(holder))
+    }
+
+    /// Whether this region is a backup region of `region`.
+    #[must_use]
+    pub fn is_backup_of(&self, region: &Region) -> bool {
+        self.backups(region)
             .any(|backup| Some(backup) == self.own_name())
     }
 

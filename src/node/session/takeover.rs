@@ -396,10 +396,12 @@ impl Task {
             && self.session.is_restored_by_standby()
         {
             let session = self.session_ref(participant.epoch);
-            let mut standbys = standbys_of(&self.node.group.state(), &session.room, participant);
-            if !self.session.takes_remote_standby() {
-                standbys.remote = None;
-            }
+            let standbys = standbys_of(
+                &self.node.group.state(),
+                &session.room,
+                participant,
+                self.session.takes_remote_standby(),
+            );
             self.checkpoints
                 .update_standbys(
                     &session,

@@ -47,7 +47,13 @@ fn process(state: &State, standby: NodeId) -> (NodeId, Option<BootId>) {
 }
 
 /// Returns those of the participant's standbys that offer candidates, if its home does too.
-pub(crate) fn standbys_of(state: &State, room: &RoomName, participant: &Participant) -> Standbys {
+/// `takes_remote` tells whether its client gets a candidate in the backup region.
+pub(crate) fn standbys_of(
+    state: &State,
+    room: &RoomName,
+    participant: &Participant,
+    takes_remote: bool,
+) -> Standbys {
     let describe = |id: Option<NodeId>| {
         state
             .nodes
@@ -63,11 +69,12 @@ pub(crate) fn standbys_of(state: &State, room: &RoomName, participant: &Particip
             addresses: shard.0.clone(),
         })
     };
-    let mut remote = describe(state.remote_standby(&participant.sid, participant.home));
     // A home of version 0.1.0 would ignore the ceilings that it inherits.
-    if remote.is_some() && !state.all_read(18) {
-        remote = None;
-    }
+    let remote = if takes_remote && state.all_read(18) {
+        describe(state.remote_standby(&participant.sid, participant.home))
+    } else {
+        None
+    };
     Standbys {
         local: describe(state.standby(participant)),
         remote,
