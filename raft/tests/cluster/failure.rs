@@ -244,6 +244,8 @@ async fn forced_election_replaces_a_dead_leader_before_the_election_timeout() {
     campaign(&cluster, follower).await;
     cluster.any().propose(create("a")).await.expect("applied");
     assert_eq!(cluster.any().group.status().term, term);
+    // A commit needs only one follower. If it was the other one, that node would refuse its vote.
+    cluster.await_equal().await;
 
     cluster.kill(leader);
     let killed = Instant::now();
