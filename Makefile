@@ -214,8 +214,8 @@ failover-paths: need-root setup build ## compare failover on UDP, TCP and TURN o
 regions: need-root setup build ## fail one of three regions during a call (ROUNDS=30, FAULTS=list)
 	$(TARGET)/debug/chaos regions --rounds $(or $(ROUNDS),30) $(if $(FAULTS),--faults $(FAULTS))
 
-regions-smoke: need-root setup build ## kill one region behind slow DNS, and partition one
-	$(TARGET)/debug/chaos regions --faults kill-late,cut --hears 1 --json artifacts/regions-smoke.json
+regions-smoke: need-root setup build ## kill one region behind slow DNS, and let it fall silent
+	$(TARGET)/debug/chaos regions --faults kill-late,silent,silent-after-kill --hears 1 --json artifacts/regions-smoke.json
 
 rolling-upgrade: need-root setup build ## upgrade and roll back during a call, then add a region (OLD=commit)
 	tests/previous.sh $(TARGET)/previous $(OLD)

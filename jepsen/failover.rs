@@ -95,6 +95,7 @@ impl Options {
             firefox: self.firefox,
             subscriptions: self.subscriptions,
             pause_ms: self.pause,
+            ..ClientMix::default()
         }
     }
 }

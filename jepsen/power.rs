@@ -85,9 +85,9 @@ impl Options {
             python: self.python,
             node: self.node,
             chromium: self.chromium,
-            firefox: 0,
             subscriptions: self.subscriptions,
             pause_ms: self.pause,
+            ..ClientMix::default()
         }
     }
 

@@ -4,7 +4,7 @@
 //! The failed region's clients must continue in the next region, and no other client may see them
 //! leave. No write acknowledged before the failure may be lost. One client per SDK is in the
 //! failing region, and an observer is in another. The load balancer simulates DNS with health
-//! checks.
+//! checks. No two packets to a client may share a nonce.
 
 mod counter;
 pub(crate) mod latency;
@@ -23,12 +23,14 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::clock::{Ms, now_ms};
+use crate::failover::agents::Kind;
 use crate::failover::checker::FaultScope;
 use crate::failover::testbed::{ClientMix, MEDIA_TIMEOUT, ROOM, Testbed, spec};
 use crate::lab::{self, Names};
 use crate::net::Host;
 use crate::net::emulator::{Emulator, ImpairmentGuard};
 use crate::net::impairment::{Impairment, between};
+use crate::wire::checker::WireChecker;
 use crate::{Validity, print_line};
 use counter::CounterWriter;
 use report::Round;
@@ -41,16 +43,8 @@ const NODES: u64 = 9;
 const TARGET_NODES: RangeInclusive<u64> = 4..=6;
 /// Delay between two regions, in each direction.
 const ONE_WAY: Duration = Duration::from_millis(40);
-const CLIENTS: ClientMix = ClientMix {
-    python: 2,
-    node: 1,
-    chromium: 1,
-    firefox: 0,
-    subscriptions: 0,
-    pause_ms: 200,
-};
-/// The initial home node of each client.
-const HOMES: [u64; 4] = [1, 4, 5, 6];
+/// Milliseconds between two messages of a client.
+const PAUSE_MS: u64 = 200;
 /// One client stays outside the failing region, and alternates between these two homes. Node 1 is
 /// in the unaffected region, and node 8 is in the region that takes over.
 const OBSERVER_HOMES: [u64; 2] = [1, 8];
@@ -58,7 +52,9 @@ const OBSERVER_HOMES: [u64; 2] = [1, 8];
 const DNS_LATE: Duration = Duration::from_secs(2);
 /// The same in [`Fault::Silent`].
 const DNS_FAILOVER: Duration = Duration::from_secs(30);
-/// Time after that in which the SDKs reach their ping timeouts.
+/// Time for which the local standbys serve in [`Fault::SilentAfterKill`].
+const LOCAL_STANDBY_TIME: Duration = Duration::from_secs(2);
+/// Time after the failover of DNS in which the SDKs reach their ping timeouts.
 const RESUME_TIME: Duration = Duration::from_secs(20);
 /// Timeout for a region to be declared lost or to recover.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(40);
@@ -75,7 +71,10 @@ enum Fault {
     /// The region is partitioned from the other regions and from its clients. No connection is reset, and
     /// its URL leads to another region only after 30 s.
     Silent,
-    /// The same partition, behind a load balancer that resets the region's connections.
+    /// The region is partitioned from the other regions, and one of its nodes is killed. It then falls silent
+    /// for its clients too. So both the local standby and the remote one restore that node's connections.
+    SilentAfterKill,
+    /// The partition of `silent`, behind a load balancer that resets the region's connections.
     Cut,
     /// An operator runs `fail-region` on the target region while it is still healthy.
     Fail,
@@ -90,15 +89,30 @@ enum Fault {
     Return,
 }
 
+impl Fault {
+    /// Whether the region's connections end without a reset.
+    const fn is_silent(self) -> bool {
+        matches!(self, Self::Silent | Self::SilentAfterKill)
+    }
+
+    /// Returns how much longer than the other regions the clients can reach the failing one.
+    const fn delay_for_clients(self) -> Duration {
+        match self {
+            Self::SilentAfterKill => LOCAL_STANDBY_TIME,
+            _ => Duration::ZERO,
+        }
+    }
+}
+
 /// Options of `chaos regions`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Faults to inject, in order. `silent` is no default, because the Node SDK still loses messages in it.
+    /// Faults to inject, in order.
     #[arg(
         long,
         value_enum,
         value_delimiter = ',',
-        default_value = "kill,kill-late,cut,fail,isolated,link"
+        default_value = "silent,silent-after-kill,kill,kill-late,fail,isolated,link"
     )]
     faults: Vec<Fault>,
     /// Number of times that each fault is injected.
@@ -106,21 +120,46 @@ pub(crate) struct Options {
     rounds: usize,
     /// Number of publishers that each client subscribes to, or 0 for all. Subscribing to all nearly
     /// saturates two slow CPUs.
-    #[arg(long = "hears", default_value_t = CLIENTS.subscriptions)]
+    #[arg(long = "hears", default_value_t = 0)]
     subscriptions: usize,
+    /// The SDKs of the clients in the failing region.
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "python,node,chromium"
+    )]
+    clients: Vec<Kind>,
     /// The value of `cluster.backup_regions` on all nodes. The clients of `nyc` fail over to `sin`, so `fra,nyc`
     /// makes them resume through a region that is not the backup.
     #[arg(long, value_delimiter = ',', default_value = "sin,fra")]
     backups: Vec<String>,
-    /// Sets `rtc.standby_candidate_remote` on all nodes.
+    /// Turns `rtc.standby_candidate_remote` off on all nodes.
     #[arg(long)]
-    remote_standby: bool,
+    no_remote_standby: bool,
     /// Path of the JSON report.
     #[arg(long, default_value = "artifacts/regions.json")]
     json: PathBuf,
     /// ID of the run's network namespaces. `chaos` sets it when it re-executes itself there.
     #[arg(long, hide = true)]
     lab: Option<u32>,
+}
+
+impl Options {
+    /// Returns the clients. The first is the observer, on the Python SDK.
+    fn client_mix(&self) -> ClientMix {
+        let count = |kind| self.clients.iter().filter(|one| **one == kind).count();
+        ClientMix {
+            python: 1 + count(Kind::Python),
+            node: count(Kind::Node),
+            chromium: count(Kind::Chromium),
+            firefox: count(Kind::Firefox),
+            agents: count(Kind::Agents),
+            swift: count(Kind::Swift),
+            subscriptions: self.subscriptions,
+            pause_ms: PAUSE_MS,
+        }
+    }
 }
 
 /// The emulated network between regions. Client links have no added delay.
@@ -159,11 +198,16 @@ impl Wan {
         Ok((Self { emulator, _delay }, cluster))
     }
 
-    /// Partitions the failing region from the given hosts.
+    /// Partitions the failing region from the given hosts. Unlike a cut, a total loss lets the
+    /// wire checker see what the region still sends.
     fn cut(&self, from: &[Host]) -> ImpairmentGuard {
+        let loss = Impairment {
+            loss: 1.0,
+            ..Impairment::default()
+        };
         self.emulator
             .control()
-            .impair(between(&hosts(TARGET_NODES), from), Impairment::CUT)
+            .impair(between(&hosts(TARGET_NODES), from), loss)
     }
 }
 
@@ -174,23 +218,28 @@ fn hosts(nodes: impl Iterator<Item = u64>) -> Vec<Host> {
 /// Runs the region faults. The parent process first creates network namespaces and re-executes
 /// itself in them.
 pub(crate) async fn run(options: Options) -> Result<Validity> {
+    let client_mix = options.client_mix();
     let Some(names) = options.lab.map(Names) else {
-        return lab::reexec_emulated(NODES, CLIENTS.clients()).await;
+        return lab::reexec_emulated(NODES, client_mix.clients()).await;
     };
     let settings = json!({
         "cluster": { "backup_regions": options.backups },
-        "rtc": { "standby_candidate_remote": options.remote_standby },
+        "rtc": { "standby_candidate_remote": !options.no_remote_standby },
     });
-    let (wan, cluster) = Wan::start(names, CLIENTS.clients(), settings)?;
-    let client_mix = ClientMix {
-        subscriptions: options.subscriptions,
-        ..CLIENTS
-    };
+    let (wan, cluster) = Wan::start(names, client_mix.clients(), settings)?;
+    let network = wan.emulator.control();
+    let tap = network.tap();
+    let wire = tokio::task::spawn_blocking(move || {
+        let mut checker = WireChecker::new(|address| address.octets()[3] < 100);
+        tap.iter().for_each(|datagram| checker.handle(&datagram));
+        checker.findings()
+    });
+    let homes = [OBSERVER_HOMES[0]].into_iter().chain(TARGET_NODES.cycle());
     let testbed = Testbed::with_cluster(
         (cluster, tempfile::tempdir()?),
         client_mix,
         names,
-        HOMES.to_vec(),
+        homes.take(client_mix.clients()).collect(),
     )
     .await?;
     // Use the longer health check timeout, because nine nodes and four clients slow the machine
@@ -202,7 +251,20 @@ pub(crate) async fn run(options: Options) -> Result<Validity> {
         rounds: Vec::new(),
     };
     let result = run.run_plan(&options).await;
-    let violations = report::finish(&run.rounds, &options.json)?;
+    let mut violations = report::finish(&run.rounds, &options.json)?;
+    network.untap();
+    let wire = wire.await?;
+    let untapped = network.stats().untapped;
+    print_line(&format!(
+        "\n{} packets to clients, {} repeated nonces, {untapped} packets not checked",
+        wire.packets, wire.index_reused
+    ));
+    if wire.index_reused > 0 {
+        violations.extend(wire.violations);
+    }
+    if untapped > 0 {
+        violations.push("the wire checker has missed packets".to_owned());
+    }
     if result.is_err() || !violations.is_empty() {
         run.testbed.save_logs(&options.json)?;
     }
@@ -246,7 +308,7 @@ impl Run {
         drop(cut);
         self.testbed.balancer.set_resetting(true);
         self.restore(fault)?;
-        if fault == Fault::Silent {
+        if fault.is_silent() {
             // A client that has never resumed has no connection that the balancer could reset.
             self.testbed.rejoin_all().await?;
         } else if !stays {
@@ -262,10 +324,10 @@ impl Run {
         Ok(())
     }
 
-    /// Injects a region fault. Returns a guard if a partition must stay active during the
+    /// Injects a region fault. Returns the guards of partitions that must stay active during the
     /// measurement.
-    async fn inject(&mut self, fault: Fault) -> Result<Option<ImpairmentGuard>> {
-        let mut others = hosts((1..=NODES).filter(|id| !TARGET_NODES.contains(id)));
+    async fn inject(&mut self, fault: Fault) -> Result<Vec<ImpairmentGuard>> {
+        let others = hosts((1..=NODES).filter(|id| !TARGET_NODES.contains(id)));
         match fault {
             Fault::Kill => self.testbed.cluster.kill_together(TARGET_NODES)?,
             Fault::KillLate => {
@@ -274,21 +336,27 @@ impl Run {
                 sleep(DNS_LATE).await;
                 self.testbed.balancer.set_refusing(false);
             }
-            Fault::Cut | Fault::Silent => {
-                others.extend(
-                    (0..CLIENTS.clients())
-                        .map(Host::client)
-                        .chain([Host::HARNESS]),
-                );
-                let cut = self.wan.cut(&others);
-                if fault == Fault::Silent {
+            Fault::Cut | Fault::Silent | Fault::SilentAfterKill => {
+                let from_regions = self.wan.cut(&others);
+                let clients = (0..self.testbed.agents.len()).map(Host::client);
+                // Without the harness, the balancer passes on no end of a killed node's connections.
+                let from_balancer = self.wan.cut(&[Host::HARNESS]);
+                if fault.is_silent() {
                     self.testbed.balancer.set_resetting(false);
                     self.testbed.balancer.set_refusing(true);
+                }
+                if fault == Fault::SilentAfterKill {
+                    let home = self.testbed.homes[1];
+                    self.testbed.cluster.kill_together(home..=home)?;
+                    sleep(LOCAL_STANDBY_TIME).await;
+                }
+                let from_clients = self.wan.cut(&clients.collect::<Vec<_>>());
+                if fault.is_silent() {
                     sleep(DNS_FAILOVER).await;
                     self.testbed.balancer.set_refusing(false);
                     sleep(RESUME_TIME).await;
                 }
-                return Ok(Some(cut));
+                return Ok(vec![from_regions, from_balancer, from_clients]);
             }
             Fault::Fail => drop(block_in_place(|| {
                 self.testbed.cluster.admin(&["fail-region", "nyc"])
@@ -297,10 +365,10 @@ impl Run {
                 let _cut = self.wan.cut(&others);
                 self.wait_for_status("lost")?;
             }
-            Fault::Link => return Ok(Some(self.wan.cut(&hosts(1..=3)))),
+            Fault::Link => return Ok(vec![self.wan.cut(&hosts(1..=3))]),
             Fault::Return => unreachable!("no argument names it"),
         }
-        Ok(None)
+        Ok(Vec::new())
     }
 
     fn restore(&mut self, fault: Fault) -> Result<()> {
@@ -329,10 +397,7 @@ impl Run {
     /// Checks the clients' observations. `at_home` says whether the clients of the region hit by
     /// the fault should end up in that region.
     async fn observe(&mut self, fault: Fault, at: Ms, at_home: bool) -> Result<()> {
-        let movers = HOMES
-            .iter()
-            .filter(|home| TARGET_NODES.contains(home))
-            .count();
+        let movers = self.testbed.agents.len() - 1;
         let deadline = now_ms() + MEDIA_TIMEOUT.as_secs_f64() * 1e3;
         loop {
             // Poll rarely, because the query competes with the takeover for CPU.

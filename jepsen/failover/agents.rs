@@ -23,20 +23,33 @@ use crate::lab::{Names, PRIORITY_BOOST};
 pub(crate) enum Kind {
     /// `livekit` for Python.
     Python,
+    /// The version of that SDK which `livekit-agents` uses.
+    Agents,
     /// `@livekit/rtc-node`.
     Node,
     /// `livekit-client` in Chromium.
     Chromium,
     /// `livekit-client` in Firefox.
     Firefox,
+    /// The stand-in for the Swift SDK, in Chromium.
+    Swift,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Self; 4] = [Self::Python, Self::Node, Self::Chromium, Self::Firefox];
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Python,
+        Self::Agents,
+        Self::Node,
+        Self::Chromium,
+        Self::Firefox,
+        Self::Swift,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Python => "python",
+            Self::Agents => "agents",
+            Self::Swift => "swift",
             Self::Node => "node",
             Self::Chromium => "chromium",
             Self::Firefox => "firefox",
@@ -50,6 +63,11 @@ impl Kind {
                 interop.join(".venv/bin/python"),
                 interop.join("python/agent.py"),
             ),
+            Self::Agents => (
+                interop.join(".venv/agents/bin/python"),
+                interop.join("python/agent.py"),
+            ),
+            Self::Swift => ("node".into(), interop.join("js/agent_swift.mjs")),
             Self::Node => ("node".into(), interop.join("js/agent_node.mjs")),
             Self::Chromium => ("node".into(), interop.join("js/agent_chromium.mjs")),
             Self::Firefox => ("node".into(), interop.join("js/agent_firefox.mjs")),

@@ -188,12 +188,14 @@ pub(crate) struct Analysis {
     pub(crate) counts: Counts,
     /// SDK events by client identity, with times in milliseconds after the fault.
     pub(crate) events: Vec<(String, Event)>,
-    pub(crate) lost: Vec<LostMessage>,
+    pub(crate) lost: Vec<SentMessage>,
+    /// The messages that arrived more than once.
+    pub(crate) repeated: Vec<SentMessage>,
 }
 
-/// A message that the sender's SDK accepted but that did not arrive.
+/// A message that the sender's SDK accepted, and one of its receivers.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct LostMessage {
+pub(crate) struct SentMessage {
     pub(crate) from: String,
     pub(crate) to: String,
     pub(crate) number: u64,
@@ -215,6 +217,7 @@ const IN_FLIGHT_MARGIN: Ms = 1500.0;
 pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
     let mut gaps = Vec::new();
     let mut lost = Vec::new();
+    let mut repeated = Vec::new();
     let mut counts = Counts::default();
     for to in clients {
         for from in clients.iter().filter(|from| from.identity != to.identity) {
@@ -230,7 +233,7 @@ pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
                     gaps.push(gap);
                 }
             }
-            count_messages(window, from, to, &mut counts, &mut lost);
+            count_messages(window, from, to, &mut counts, [&mut lost, &mut repeated]);
         }
         count_events(window, to, &mut counts);
         let listed = window.listed.contains(&to.identity);
@@ -247,6 +250,7 @@ pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
         counts,
         events: events(window, clients),
         lost,
+        repeated,
     }
 }
 
@@ -352,7 +356,7 @@ fn count_messages(
     from: &Client,
     to: &Client,
     counts: &mut Counts,
-    lost: &mut Vec<LostMessage>,
+    [lost, repeated]: [&mut Vec<SentMessage>; 2],
 ) {
     let mut times: BTreeMap<u64, usize> = BTreeMap::new();
     for message in to.seen.received.get(&from.identity).into_iter().flatten() {
@@ -364,18 +368,22 @@ fn count_messages(
         {
             continue;
         }
+        let record = || SentMessage {
+            from: from.identity.clone(),
+            to: to.identity.clone(),
+            number: message.number,
+            sent_ms: message.at - window.fault,
+        };
         match times.get(&message.number).copied().unwrap_or(0) {
             0 => {
                 counts.messages_lost += 1;
-                lost.push(LostMessage {
-                    from: from.identity.clone(),
-                    to: to.identity.clone(),
-                    number: message.number,
-                    sent_ms: message.at - window.fault,
-                });
+                lost.push(record());
             }
             1 => {}
-            more => counts.messages_duplicated += more - 1,
+            more => {
+                counts.messages_duplicated += more - 1;
+                repeated.push(record());
+            }
         }
     }
 }

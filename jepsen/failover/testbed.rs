@@ -43,7 +43,7 @@ pub(crate) const PRE_FAULT_WINDOW: Ms = 3_000.0;
 const REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// The number of clients per SDK, and their load.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct ClientMix {
     /// Clients on the Python SDK.
     pub(crate) python: usize,
@@ -53,6 +53,10 @@ pub(crate) struct ClientMix {
     pub(crate) chromium: usize,
     /// Clients in Firefox.
     pub(crate) firefox: usize,
+    /// Clients on the Python SDK that `livekit-agents` uses.
+    pub(crate) agents: usize,
+    /// Stand-ins for the Swift SDK.
+    pub(crate) swift: usize,
     /// Number of publishers that each client subscribes to, or 0 for all.
     pub(crate) subscriptions: usize,
     /// Milliseconds between two messages of a client.
@@ -62,7 +66,7 @@ pub(crate) struct ClientMix {
 impl ClientMix {
     /// Returns the total number of clients.
     pub(crate) fn clients(self) -> usize {
-        self.python + self.node + self.chromium + self.firefox
+        self.python + self.node + self.chromium + self.firefox + self.agents + self.swift
     }
 }
 
@@ -151,6 +155,8 @@ impl Testbed {
             (Kind::Node, client_mix.node),
             (Kind::Chromium, client_mix.chromium),
             (Kind::Firefox, client_mix.firefox),
+            (Kind::Agents, client_mix.agents),
+            (Kind::Swift, client_mix.swift),
         ]
         .into_iter()
         .flat_map(|(kind, count)| (0..count).map(move |index| (kind, index)))

@@ -55,6 +55,16 @@ impl Round {
         }
     }
 
+    /// Returns the longest audio gap of each SDK, as a publisher or a subscriber in the failed region.
+    fn audio_gaps(&self) -> impl Iterator<Item = (Kind, Ms)> {
+        self.analysis.reconnections.iter().filter_map(|client| {
+            let gaps = self.analysis.gaps.iter().filter(|gap| {
+                gap.media == Media::Audio && [&gap.from, &gap.to].contains(&&client.identity)
+            });
+            Some((client.kind, gaps.map(|gap| gap.ms).reduce(Ms::max)?))
+        })
+    }
+
     pub(super) fn line(&self) -> String {
         let times = self.time_to_media_ms.iter();
         let times: Vec<_> = times
@@ -88,10 +98,9 @@ fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
     // Exempt clients that did a full reconnect. Their SDK reports all other participants as
     // disconnected and drops buffered messages.
     let rejoined = |identity: &String| client(identity).is_some_and(|client| client.joins > 0);
-    let is_loss = matches!(
-        fault,
-        Fault::Kill | Fault::KillLate | Fault::Silent | Fault::Cut
-    );
+    let is_loss = fault.is_silent() || matches!(fault, Fault::Kill | Fault::KillLate | Fault::Cut);
+    // The backup region gets no copy of a message after it has lost contact.
+    let loss_window = -LOSS_WINDOW..=fault.delay_for_clients().as_secs_f64() * 1e3;
     let mut found = Vec::new();
     for (identity, event) in &analysis.events {
         let is_of_others = [
@@ -109,17 +118,26 @@ fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
     }
     let lost = analysis.lost.iter().filter(|lost| {
         let is_in_window =
-            is_loss && client(&lost.from).is_some() && (-LOSS_WINDOW..=0.0).contains(&lost.sent_ms);
+            is_loss && client(&lost.from).is_some() && loss_window.contains(&lost.sent_ms);
         !is_in_window && !rejoined(&lost.from) && !rejoined(&lost.to)
+    });
+    // The Node SDK drops no repeats, and gets its messages before it could report what it has.
+    let repeated = analysis.repeated.iter().filter(|repeated| {
+        let is_node = client(&repeated.to).is_some_and(|client| client.kind == Kind::Node);
+        !(fault.is_silent() && is_node && repeated.sent_ms <= *loss_window.end())
     });
     let counts = &analysis.counts;
     for (count, what) in [
         (counts.participants_lost, "participants lost"),
         (counts.tracks_lost, "tracks lost"),
-        (counts.messages_duplicated, "messages duplicated"),
+        (repeated.count(), "messages duplicated"),
         (lost.count(), "messages lost"),
         (
-            if is_loss { 0 } else { counts.full_reconnects },
+            if is_loss && !fault.is_silent() {
+                0
+            } else {
+                counts.full_reconnects
+            },
             "new joins",
         ),
     ] {
@@ -138,8 +156,12 @@ pub(super) fn finish(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
     }
     std::fs::write(file, serde_json::to_vec(rounds)?)?;
     let mut rows: BTreeMap<_, [Vec<Ms>; 2]> = BTreeMap::new();
+    let mut gaps: BTreeMap<_, Vec<Ms>> = BTreeMap::new();
     let mut violations = Vec::new();
     for (number, round) in rounds.iter().enumerate() {
+        for (kind, ms) in round.audio_gaps() {
+            gaps.entry((round.fault, kind)).or_default().push(ms);
+        }
         for (kind, media, ms) in &round.time_to_media_ms {
             rows.entry((round.fault, *kind)).or_default()[*media as usize].push(*ms);
         }
@@ -163,6 +185,15 @@ pub(super) fn finish(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
                 audio.max,
                 video.p50,
                 video.max
+            ));
+        }
+    }
+    print_line("\n| fault | SDK | rounds | audio gap, median | worst |\n|---|---|---|---|---|");
+    for ((fault, kind), gaps) in gaps {
+        if let Some(Percentiles { n, p50, max, .. }) = Percentiles::of(gaps) {
+            let name = kind.name();
+            print_line(&format!(
+                "| {fault:?} | {name} | {n} | {p50:.0} ms | {max:.0} ms |"
             ));
         }
     }

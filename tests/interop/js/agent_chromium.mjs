@@ -8,7 +8,7 @@ import { createServer } from 'node:http';
 import { createInterface } from 'node:readline';
 import { json } from 'node:stream/consumers';
 
-import { launch } from './chromium.mjs';
+import { IMPORT_MAP, launch } from './chromium.mjs';
 import { FirefoxPage } from './firefox_page.mjs';
 
 const now = () => Number(process.hrtime.bigint() / 1000n) / 1000;
@@ -18,11 +18,13 @@ const files = {
   '/agent_page.mjs': here('agent_page.mjs'),
   '/agent_code.mjs': here('agent_code.mjs'),
   '/agent_elements.mjs': here('agent_elements.mjs'),
+  '/phone_stand_ins.mjs': here('phone_stand_ins.mjs'),
   '/livekit-client.esm.mjs': here(`node_modules/${client}/dist/livekit-client.esm.mjs`),
 };
-const html = '<!doctype html><title>agent</title><script type="module" src="/agent_page.mjs"></script>';
+const standIn = process.env.FLOTILLA_STAND_IN;
+const html = `<!doctype html><title>agent</title>${IMPORT_MAP}<script type="module" src="/agent_page.mjs"></script>`;
 async function serve(request, response) {
-  const file = files[request.url];
+  const file = request.url.startsWith('/node_modules/') ? here(`.${request.url}`) : files[request.url];
   if (file) {
     response.setHeader('content-type', 'text/javascript');
     response.end(await readFile(file));
@@ -100,7 +102,8 @@ const version = await page.evaluate(() => window.agent.version);
 emit({ kind: 'event', at: now(), name: 'ready', text: version });
 for await (const line of createInterface({ input: process.stdin })) {
   const command = JSON.parse(line);
-  if (command.do === 'join') await page.evaluate((asked) => window.agent.join(asked), command);
+  if (command.do === 'join' && standIn) await page.evaluate((asked) => window.agent.joinWithStandIn(...asked), [standIn, command]);
+  else if (command.do === 'join') await page.evaluate((asked) => window.agent.join(asked), command);
   else if (command.do === 'leave') await page.evaluate(() => window.agent.leave());
   else if (command.do === 'republish') await page.evaluate(() => window.agent.republish());
   else if (command.do === 'stream') await page.evaluate((count) => window.agent.stream(count), command.bytes);

@@ -192,6 +192,40 @@ async function join({ url, token, hears, pause }) {
   });
 }
 
+/** Joins with the stand-in for the mobile SDK `name`, instead of livekit-client. */
+async function joinWithStandIn(name, { url, token, hears, pause }) {
+  const [{ STAND_INS }, { TrackSource, TrackType }] = await Promise.all([import('./phone_stand_ins.mjs'), import('@livekit/protocol')]);
+  const abort = new AbortController();
+  const audio = makeAudio();
+  const phone = new STAND_INS[name]({
+    url: url.replace('http', 'ws'),
+    token,
+    tracks: [
+      { track: audio.track, name: 'code', type: TrackType.AUDIO, source: TrackSource.MICROPHONE, disableDtx: true, disableRed: true },
+      { track: makeVideo(abort.signal), name: video.name, type: TrackType.VIDEO, source: TrackSource.CAMERA, width: WIDTH, height: HEIGHT },
+    ],
+    hears: (identity) => identity !== phone.joined.participant.identity && (!hears || hears.includes(identity)),
+    play({ track }, _name, identity) {
+      if (track.kind === 'video') return watch(track, identity);
+      document.body.appendChild(Object.assign(new Audio(), { autoplay: true, srcObject: new MediaStream([track]) }));
+      return listen(track, identity);
+    },
+    receive: (payload, identity) => reporter.data(identity, Number(new TextDecoder().decode(payload))),
+    report: (_stream, event) => reporter.event(event),
+    handleRecovery: (event) => reporter.event(event),
+    handleDeparture: (subject) => reporter.event('participant_disconnected', { subject }),
+  });
+  session = { abort, audio, room: { disconnect: async () => phone.leave() } };
+  try {
+    await phone.start();
+  } catch (failure) {
+    reporter.event('join_failed', { text: String(failure) });
+    return;
+  }
+  void numberMessages((bytes) => phone.publishData(bytes, 'count'), counter, pause, reporter, abort.signal);
+  reporter.event('joined', { sid: phone.joined.participant.sid });
+}
+
 /**
  * Returns a send function that keeps messages in order during a reconnect. livekit-client 2.25 queues a message
  * that is sent during a resume attempt. If the attempt fails, later messages could overtake the queued one, so the
@@ -272,4 +306,4 @@ window.addEventListener('unhandledrejection', ({ reason }) =>
   reporter.event('rejection', { text: String(reason) }),
 );
 const simulate = (scenario) => session.room.simulateScenario(scenario);
-window.agent = { version, join, leave, republish, talk, simulate, stream, flush: () => reporter.flush(), now: () => performance.now() };
+window.agent = { version, join, joinWithStandIn, leave, republish, talk, simulate, stream, flush: () => reporter.flush(), now: () => performance.now() };

@@ -35,3 +35,11 @@ export async function until(page, probe, argument, seconds, what) {
     throw new Error(`timed out after ${seconds} s: ${what}\npage log:\n${log}`, { cause: error });
   }
 }
+
+const imports = {
+  '@bufbuild/protobuf': '/node_modules/@bufbuild/protobuf/dist/esm/index.js',
+  '@livekit/protocol': '/node_modules/@livekit/protocol/dist/index.mjs',
+  'livekit-client': '/node_modules/livekit-client/dist/livekit-client.esm.mjs',
+};
+/** Lets a page import LiveKit's packages by name. Its server must serve `/node_modules`. */
+export const IMPORT_MAP = `<script type="importmap">${JSON.stringify({ imports })}</script>`;

@@ -1,5 +1,6 @@
 // The page of phones.mjs. Each caller plays the agent's tracks, and sends audio, numbered messages and attributes.
 
+import { TrackSource, TrackType } from '@livekit/protocol';
 import { Room } from 'livekit-client';
 
 import { STAND_INS } from './phone_stand_ins.mjs';
@@ -13,16 +14,16 @@ class JavaScript {
   }
 
   async start() {
-    const { url, token, isRelayed, microphone, play, report } = this.application;
+    const { url, token, isRelayed, tracks, play, receive, report } = this.application;
     this.room.on('trackSubscribed', (track, publication) => play(track.receiver, publication.trackName));
-    this.room.on('dataReceived', (payload) => report('data_down', new TextDecoder().decode(payload)));
+    this.room.on('dataReceived', receive);
     this.room.on('reconnected', () => this.subscribe());
     this.room.on('disconnected', () => report('event', 'disconnected'));
     this.room.registerRpcMethod('echo', async () => 'ok');
     const rtcConfig = isRelayed ? { iceTransportPolicy: 'relay' } : { iceServers: [] };
     await this.room.connect(url, token, { autoSubscribe: false, rtcConfig });
     this.subscribe();
-    await this.room.localParticipant.publishTrack(microphone.clone(), { name: 'audio_up', source: 'microphone', dtx: false });
+    await this.room.localParticipant.publishTrack(tracks[0].track.clone(), { name: 'audio_up', source: 'microphone', dtx: false });
   }
 
   subscribe() {
@@ -103,7 +104,10 @@ window.join = async ({ name, sdk, url, token, transport }) => {
     token,
     report,
     isRelayed: transport === 'turn-udp',
-    microphone: tone.stream.getAudioTracks()[0],
+    tracks: [{ track: tone.stream.getAudioTracks()[0], name: 'audio_up', type: TrackType.AUDIO, source: TrackSource.MICROPHONE }],
+    hears: (identity) => identity === 'agent',
+    recipients: ['agent'],
+    receive: (payload) => report('data_down', new TextDecoder().decode(payload)),
     play: (receiver, trackName) => play(receiver, () => report(trackName)),
   });
   await caller.start();

@@ -1,4 +1,4 @@
-// Stand-ins for LiveKit's SDKs for Android 2.27.0, Swift 2.16.0 and Flutter 2.11.0. phone_page.mjs runs them.
+// Stand-ins for LiveKit's SDKs for Android 2.27.0, Swift 2.16.0 and Flutter 2.11.0. phone_page.mjs and agent_page.mjs run them.
 //
 // Each drives Chromium's libwebrtc in the order that its SDK uses. If the two differ, the SDK's source is right.
 // `Phone` has the shared behaviour, and each subclass has the differences of one SDK.
@@ -6,12 +6,11 @@
 import {
   DataPacket,
   LeaveRequest_Action as LeaveAction,
+  ParticipantInfo_State as ParticipantState,
   ReconnectReason,
   SignalRequest,
   SignalResponse,
   SignalTarget,
-  TrackSource,
-  TrackType,
 } from '@livekit/protocol';
 
 const NORMAL_CLOSURE = 1000;
@@ -52,7 +51,10 @@ class Transport {
   }
 }
 
-/** A subclass defines `query`, `retryDelaysMs` and `resume`. */
+/**
+ * A subclass defines `query`, `retryDelaysMs` and `resume`.
+ * The application gives the `tracks` to publish, says whom it `hears`, and may name the `recipients` of its messages.
+ */
 class Phone {
   brokenStates = ['disconnected', 'failed'];
   channelLabels = ['_reliable', '_lossy'];
@@ -62,7 +64,7 @@ class Phone {
 
   sentPackets = [];
   receivedSequences = new Map();
-  agentTracks = [];
+  remoteTracks = new Map();
   offerId = 0;
   isRecovering = false;
   mustJoin = false;
@@ -77,8 +79,15 @@ class Phone {
     await until(() => this.channels._reliable.readyState === 'open', 20, 'channel');
   }
 
-  publishData(payload) {
-    this.sendPacket('user', { payload });
+  leave() {
+    this.send('leave', {});
+    this.isRecovering = true;
+    this.disconnect();
+    for (const transport of [this.publisher, this.subscriber]) transport?.connection.close();
+  }
+
+  publishData(payload, topic) {
+    this.sendPacket('user', { payload, topic });
   }
 
   setAttributes(attributes) {
@@ -115,7 +124,8 @@ class Phone {
     await this.offer();
     await this.subscriber.connected(20);
     this.subscribe();
-    await this.publishMicrophone();
+    this.published = [];
+    for (const track of this.application.tracks) await this.publish(track);
   }
 
   createTransport(target, failureReason) {
@@ -152,33 +162,38 @@ class Phone {
 
   // Tracks
 
-  async publishMicrophone() {
+  async publish({ track: original, ...info }) {
     const { connection } = this.publisher;
-    const track = this.application.microphone.clone();
-    this.published = null;
-    this.send('addTrack', { cid: track.id, name: 'audio_up', type: TrackType.AUDIO, source: TrackSource.MICROPHONE });
-    await until(() => this.published && connection.signalingState === 'stable', 10, 'publish');
+    const track = original.clone();
+    this.send('addTrack', { cid: track.id, ...info });
+    const isPublished = () => this.published.some(({ cid }) => cid === track.id);
+    await until(() => isPublished() && connection.signalingState === 'stable', 10, 'publish');
     connection.addTransceiver(track, { direction: 'sendonly' });
     await this.offer();
   }
 
   updateTracks(participants) {
-    this.agentTracks = participants.find(({ identity }) => identity === 'agent')?.tracks ?? this.agentTracks;
+    for (const { identity, state, tracks } of participants) {
+      if (state === ParticipantState.DISCONNECTED) this.application.handleDeparture?.(identity);
+      if (this.application.hears(identity)) this.remoteTracks.set(identity, tracks);
+    }
     if (this.subscription) this.subscribe();
   }
 
   /** Requests each track only once, because a repeated request could hide a lost subscription. */
   subscribe() {
-    const trackSids = this.agentTracks.map(({ sid }) => sid);
+    const trackSids = [...this.remoteTracks.values()].flat().map(({ sid }) => sid);
     const added = trackSids.filter((sid) => !this.subscription?.trackSids.includes(sid));
     this.subscription = { subscribe: true, trackSids };
     if (added.length > 0) this.send('subscription', { subscribe: true, trackSids: added });
   }
 
   handleTrack({ receiver, track, streams }) {
-    const info = this.agentTracks.find(({ sid }) => streams[0]?.id.endsWith(sid) || track.id === sid);
-    if (info) this.application.play(receiver, info.name);
-    else this.reportEvent('unknown-track');
+    for (const [identity, tracks] of this.remoteTracks) {
+      const info = tracks.find(({ sid }) => streams[0]?.id.endsWith(sid) || track.id === sid);
+      if (info) return this.application.play(receiver, info.name, identity);
+    }
+    this.reportEvent('unknown-track');
   }
 
   // Signalling
@@ -257,7 +272,7 @@ class Phone {
         this.updateTracks(value.participants);
         break;
       case 'trackPublished':
-        this.published = value;
+        this.published.push(value);
         break;
       case 'refreshToken':
         this.token = value;
@@ -318,6 +333,7 @@ class Phone {
     if (this.isRecovering) return;
     this.isRecovering = true;
     this.reportEvent(cause);
+    this.application.handleRecovery?.('reconnecting');
     for (const [attempt, delay] of this.retryDelaysMs.entries()) {
       await sleep(delay);
       try {
@@ -325,6 +341,7 @@ class Phone {
         else await this.resume(reason);
         this.isRecovering = false;
         this.mustJoin = false;
+        this.application.handleRecovery?.('reconnected');
         return;
       } catch (error) {
         this.reportEvent(error.message);
@@ -353,7 +370,7 @@ class Phone {
       answer: this.subscriber.connection.localDescription.toJSON(),
       offer: this.subscriber.connection.remoteDescription.toJSON(),
       subscription: this.subscription,
-      publishTracks: [this.published],
+      publishTracks: this.published,
       dataChannels: ['_reliable', '_lossy'].map((label) => ({ label, id: this.channels[label].id })),
       datachannelReceiveStates: [...this.receivedSequences].map(([publisherSid, lastSeq]) => ({ publisherSid, lastSeq })),
     });
@@ -363,7 +380,7 @@ class Phone {
 
   sendPacket(name, value) {
     const sequence = this.sentPackets.length + 1;
-    const bytes = new DataPacket({ sequence, destinationIdentities: ['agent'], value: { case: name, value } }).toBinary();
+    const bytes = new DataPacket({ sequence, destinationIdentities: this.application.recipients, value: { case: name, value } }).toBinary();
     this.sentPackets.push(bytes);
     if (this.channels._reliable.readyState === 'open') this.transmit(bytes);
   }
@@ -376,13 +393,13 @@ class Phone {
     for (const bytes of this.sentPackets.slice(sequence)) this.channels._reliable.send(bytes);
   }
 
-  handlePacket({ sequence, participantSid, value: { case: name, value } }) {
+  handlePacket({ sequence, participantSid, participantIdentity, value: { case: name, value } }) {
     if (sequence) {
       if (sequence <= this.receivedSequences.get(participantSid)) return;
       this.receivedSequences.set(participantSid, sequence);
     }
     if (name === 'user') {
-      this.application.report('data_down', new TextDecoder().decode(value.payload));
+      this.application.receive(value.payload, participantIdentity);
     } else if (name === 'rpcRequest') {
       this.sendPacket('rpcAck', { requestId: value.id });
       this.sendPacket('rpcResponse', { requestId: value.id, value: { case: 'payload', value: 'ok' } });

@@ -8,16 +8,10 @@ import { createInterface } from 'node:readline';
 import { fileURLToPath } from 'node:url';
 import { WebSocketServer } from 'ws';
 
-import { launch } from './chromium.mjs';
+import { IMPORT_MAP, launch } from './chromium.mjs';
 
 const here = (path) => fileURLToPath(new URL(path, import.meta.url));
-const imports = {
-  '@bufbuild/protobuf': '/node_modules/@bufbuild/protobuf/dist/esm/index.js',
-  '@livekit/protocol': '/node_modules/@livekit/protocol/dist/index.mjs',
-  'livekit-client': '/node_modules/livekit-client/dist/livekit-client.esm.mjs',
-};
-const html = `<!doctype html><title>phones</title>
-<script type="importmap">${JSON.stringify({ imports })}</script>
+const html = `<!doctype html><title>phones</title>${IMPORT_MAP}
 <script type="module" src="/phone_page.mjs"></script>`;
 
 async function serve(request, response) {
