@@ -31,7 +31,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_millis(150);
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait of a resume for its turn. Native SDKs give up after 5 s, and then join again.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for the JavaScript SDK. It gives up after 15 s, and a session without a socket ends after 20 s.
+/// The same for the JavaScript SDK. It gives up after 15 s.
 const TURN_TIMEOUT_JS: Duration = Duration::from_secs(14);
 
 pub(super) async fn place(

@@ -308,10 +308,17 @@ impl Task {
     fn timeout(&mut self) {
         let now = Instant::now();
         if self.link.deadline().is_some_and(|by| by <= now) {
-            self.lose_connection(now);
-        } else {
-            self.session.handle(now, Input::Timeout);
+            return self.lose_connection(now);
         }
+        let input = match self.session.former_forwarder(now) {
+            Some(node) if self.has_failed(node) => Input::ForwarderLost,
+            _ => Input::Timeout,
+        };
+        self.session.handle(now, input);
+    }
+
+    fn has_failed(&self, forwarder: NodeId) -> bool {
+        !self.node.hub.mesh().is_alive(forwarder, FORWARDER_SILENCE)
     }
 
     async fn handle_message(&mut self, message: Message) {
@@ -521,9 +528,7 @@ impl Task {
             self.link = Link::Closed { last: 0 };
         }
         let input = match self.session.forwarder() {
-            Some(node) if !self.node.hub.mesh().is_alive(node, FORWARDER_SILENCE) => {
-                Input::ForwarderLost
-            }
+            Some(node) if self.has_failed(node) => Input::ForwarderLost,
             _ => Input::SignalClosed,
         };
         self.session.handle(now, input);

@@ -67,6 +67,20 @@ impl Session {
         self.core.forwarder
     }
 
+    /// Returns the forwarder of the last signal connection, if only the lack of a resume would end the session now.
+    ///
+    /// A crashed forwarder closes its connections before it counts as failed. If it has failed by now, the
+    /// caller passes [`super::Input::ForwarderLost`], because overloaded survivors may be slow to take the resume.
+    #[must_use]
+    pub fn former_forwarder(&self, now: Instant) -> Option<NodeId> {
+        match &self.phase {
+            Phase::Live(live) if !self.core.connected && live.lacks_only_a_resume(now) => {
+                self.core.forwarder
+            }
+            _ => None,
+        }
+    }
+
     /// Starts the resume timeout. An incomplete join cannot be resumed.
     pub(super) fn handle_signal_closed(&mut self, now: Instant) -> Flow {
         self.core.connected = false;

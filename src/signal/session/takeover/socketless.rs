@@ -6,10 +6,11 @@
 use std::time::{Duration, Instant};
 
 use flotilla_model::event::RoomEvent;
+use flotilla_model::participant::LeaveReason;
 use livekit_protocol::client_info::Sdk;
 
 use crate::media::{self, Target, Withheld};
-use crate::quirks::{has_rust_core, needs_exact_replay};
+use crate::quirks::has_rust_core;
 use crate::session::core::Core;
 use crate::session::live::Live;
 
@@ -56,15 +57,12 @@ pub(in crate::session) struct Socketless {
 
 impl Live {
     /// Returns the ping timeout for the join response. SDKs on the Rust core try only one resume, so theirs
-    /// outlasts the failover of a lost region's URL. Clients whose messages wait for that resume are exempt.
+    /// outlasts the failover of a lost region's URL.
     pub(in crate::session) fn ping_timeout(&self, core: &Core) -> Duration {
         let config = &core.config;
-        let client = &self.me.client;
-        let can_wait = core.has_backup_region
-            && core.takes_remote_standby()
-            && core.kind.is_logged()
-            && !needs_exact_replay(client);
-        if can_wait && has_rust_core(client) && !config.url_failover.is_zero() {
+        let can_wait =
+            core.has_backup_region && core.takes_remote_standby() && core.kind.is_logged();
+        if can_wait && has_rust_core(&self.me.client) && !config.url_failover.is_zero() {
             return config
                 .ping_timeout
                 .max(config.url_failover + config.ping_interval + FAILOVER_MARGIN);
@@ -85,6 +83,10 @@ impl Live {
             }
             Loss::Region => (failover, STAY_MIN.max(failover + RETURN_TIME)),
         };
+        // The resume may take 15 minutes. A few repeated messages are the smaller fault.
+        if matches!(loss, Loss::Region) {
+            self.continue_unsynced(core);
+        }
         let since = core.now + delay;
         self.socketless = Some(Socketless {
             since,
@@ -101,8 +103,17 @@ impl Live {
         }
     }
 
+    /// Whether the session would end now only because its client has not resumed.
+    pub(in crate::session) fn lacks_only_a_resume(&self, now: Instant) -> bool {
+        self.resume_by.is_some_and(|by| by <= now)
+            && self.socketless.is_none()
+            && self.is_media_connected
+            && self.leave_reason == LeaveReason::SignalClose
+    }
+
     /// As [`Self::run_socketless`], but the failed node may have the last messages to the client.
     pub(in crate::session) fn handle_forwarder_lost(&mut self, core: &mut Core) {
+        self.resume_by.take_if(|by| *by <= core.now);
         self.run_socketless(core, Loss::Node);
         let is_recent = |at| core.now < at + FORWARDER_LOSS_DELAY;
         if self.unconfirmed_change_at.is_some_and(is_recent) {

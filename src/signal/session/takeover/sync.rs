@@ -62,13 +62,18 @@ impl Live {
         {
             return Flow::Stay;
         }
-        self.unsynced = Some(Unsynced::Overdue);
         // The Swift SDK waits for an offer, which needs a checkpoint. It would retry for two minutes.
         if core.peers_pending && core.connected && core.sdk == Sdk::Swift as i32 {
             return leave::force_reconnect(core, LeaveReason::StateMismatch);
         }
-        self.release_held(core);
+        self.continue_unsynced(core);
         Flow::Stay
+    }
+
+    /// Delivers messages from the checkpoint's numbers on, although the client may have later ones.
+    pub(super) fn continue_unsynced(&mut self, core: &mut Core) {
+        self.unsynced = self.unsynced.map(|_| Unsynced::Overdue);
+        self.release_held(core);
     }
 
     /// Applies the connections, channels and received messages of the first `SyncState` after a takeover.

@@ -5,7 +5,8 @@ use proto::client_info::Sdk;
 use super::every_client::{OPEN, client_of};
 use super::*;
 use crate::media::Withheld;
-use crate::session::RestoredTracks;
+use crate::session::takeover::socketless::Loss;
+use crate::session::{Phase, RestoredTracks};
 
 const CONNECTED: media::Event = media::Event::Connected {
     target: Target::Subscriber,
@@ -135,6 +136,50 @@ fn track_from_just_before_the_loss_of_a_forwarder_prompts_unless_the_client_has_
         world.advance(Duration::from_secs(3));
         assert_eq!(withheld(&mut world, alice).is_none(), has_request);
     }
+}
+
+#[test]
+fn session_with_working_media_outlasts_the_resume_timeout_if_its_forwarder_has_crashed() {
+    for has_media in [true, false] {
+        let mut world = World::new();
+        let mut forwarded = client_of(Sdk::Js, "");
+        forwarded.forwarder = Some(NodeId(3));
+        let alice = world.join(claims("alice"), forwarded);
+        world.media(alice, CONNECTED);
+        world.input(alice, Input::SignalClosed);
+        if !has_media {
+            let target = Target::Subscriber;
+            world.media(alice, media::Event::Closed { target });
+        }
+        let due = world.now + world.config.resume_timeout;
+        let session = &mut world.clients[alice].session;
+        assert_eq!(session.former_forwarder(world.now), None);
+        assert_eq!(session.former_forwarder(due).is_some(), has_media);
+        if has_media {
+            world.now = due;
+            world.input(alice, Input::ForwarderLost);
+            world.advance(Duration::from_secs(60));
+            assert_eq!(world.room().participants.len(), 1);
+        }
+    }
+}
+
+#[test]
+fn client_that_drops_no_repeats_gets_messages_before_its_resume_only_after_the_loss_of_a_region() {
+    let (mut world, alice, _) = call(Sdk::Node);
+    let next = world.restore_on_standby(alice, RestoredTracks::default());
+    world.media(next, CONNECTED);
+    world.media(next, OPEN);
+    world.advance(Duration::from_secs(10));
+    world.input(next, data_from(&"PA_bob".into(), 1));
+    assert!(delivered(&mut world, next).is_empty());
+    let session = &mut world.clients[next].session;
+    let Phase::Live(live) = &mut session.phase else {
+        panic!("the session is not live");
+    };
+    live.run_socketless(&mut session.core, Loss::Region);
+    world.input(next, data_from(&"PA_bob".into(), 2));
+    assert_eq!(delivered(&mut world, next), [1, 2]);
 }
 
 #[test]
