@@ -183,7 +183,7 @@ impl Plan {
         now: Instant,
         state: &State,
         (reason, rooms): (Reason, &[RoomName]),
-        pressure_of: impl Fn(NodeId) -> Option<Pressure>,
+        pressure_of: impl Fn(NodeId) -> Option<Pressure> + Copy,
     ) -> Vec<SelectedParticipant> {
         self.requested.retain(|_, at| now < *at + SETTLE);
         self.arrived.retain(|_, at| now < *at + SETTLE);
@@ -202,11 +202,18 @@ impl Plan {
         let (_, since) = *self.since.get_or_insert((reason, now));
         let on_their_way =
             (state.rooms_at(self.node)).filter(|room| self.is_leaving(now, &room.name));
+        // An idle node can take half of a node's rooms at once, from all its peers together.
+        let is_idle = |peer| pressure_of(peer).is_some_and(|pressure| pressure.percent < SPARE / 2);
+        let rooms_per_move = if targets(state, self.node, reason, pressure_of).any(is_idle) {
+            ROOMS_PER_MOVE.min(2 * state.nodes.len().saturating_sub(1))
+        } else {
+            ROOMS_PER_MOVE
+        };
         let (after, per_second, mut rooms_left) = match reason {
             Reason::Load | Reason::Pause => (
                 self.pace.after,
                 self.pace.per_second,
-                (1 + state.rooms_at(self.node).count() / ROOMS_PER_MOVE)
+                (1 + state.rooms_at(self.node).count() / rooms_per_move.max(1))
                     .saturating_sub(on_their_way.count()),
             ),
             Reason::Sickness => (SICK_FOR, self.pace.drain_per_second, usize::MAX),
@@ -304,6 +311,23 @@ mod tests {
             assert_eq!(
                 plan.is_leaving(Instant::now(), &"r".into()),
                 !expected.is_empty()
+            );
+        }
+    }
+
+    #[test]
+    fn more_rooms_are_on_their_way_to_an_idle_node() {
+        let mut world = World::new();
+        world.apply(Command::PutNode(fixture::node(3)));
+        for number in 1..16 {
+            world.apply(fixture::join(&format!("s{number}"), "a", 1));
+        }
+        for (percent, expected) in [(SPARE - 1, 2), (0, 5)] {
+            let peer = Some(Pressure::new(percent, Cause::Media));
+            let mut plan = Plan::new(NodeId(1), PACE);
+            assert_eq!(
+                moves(&mut plan, &world.state, Reason::Load, peer).len(),
+                expected
             );
         }
     }

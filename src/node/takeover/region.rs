@@ -89,7 +89,12 @@ impl Takeover {
             for ((_, room, participant), has_lost_home) in
                 sessions.into_iter().zip(results.await.unwrap_or_default())
             {
-                if has_lost_home && self.restorable(participant, participant.epoch).is_some() {
+                if has_lost_home
+                    && let Some(liveness) = self.liveness_epoch()
+                    && self
+                        .restorable(participant, participant.epoch, liveness)
+                        .is_some()
+                {
                     moves.push(Rehome {
                         room: room.clone(),
                         identity: participant.identity.clone(),

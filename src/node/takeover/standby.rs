@@ -9,6 +9,7 @@ use std::time::Duration;
 use flotilla_control::takeover::{CheckpointInfo, Mode, Trigger, choose_mode};
 use flotilla_media::command::Command;
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, PathSnapshot};
+use flotilla_model::cluster::LivenessEpoch;
 use flotilla_model::command::{self, Rehome};
 use flotilla_model::event::{self, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
@@ -32,6 +33,9 @@ const CHECKPOINT_DELAY: Duration = Duration::from_millis(20);
 pub(crate) struct Reservation {
     pub(crate) key: SessionKey,
     pub(super) shard: ShardHandle,
+    /// The participant's epoch and this node's liveness epoch when the log moved it here. A restore may wait
+    /// for seconds, and a lease that is renewed meanwhile must not void its checkpoint.
+    moved_in: Option<(Epoch, LivenessEpoch)>,
 }
 
 impl Reservation {
@@ -63,6 +67,7 @@ impl Takeover {
         let reserve = || Reservation {
             key: shards.new_session_key(),
             shard: shards.of_room(&checkpoint.room.as_str().into()).clone(),
+            moved_in: None,
         };
         let is_ours = |path: &PathSnapshot| {
             let mut successors = path.successor.iter().chain(&path.remote_successor);
@@ -99,8 +104,17 @@ impl Takeover {
                     replaced,
                 } = change
                 && participant.home == self.node
-                && self.open_checkpoint(participant, *replaced).is_some()
+                && let Some(liveness) = self.liveness_epoch()
+                && self
+                    .open_checkpoint(participant, *replaced, liveness)
+                    .is_some()
             {
+                self.store
+                    .with_reservation(&participant.sid, |reservation| {
+                        if let Some(reservation) = reservation {
+                            reservation.moved_in = Some((participant.epoch, liveness));
+                        }
+                    });
                 restored.push((room, participant, *replaced));
             }
         }
@@ -163,7 +177,11 @@ impl Takeover {
         replaced: Epoch,
     ) -> Option<RestoredTracks> {
         let state = self.group.state();
-        let connections = self.open_checkpoint(session.participant(&state)?, replaced)?;
+        let liveness = match reservation.moved_in {
+            Some((epoch, liveness)) if epoch == session.epoch => liveness,
+            _ => self.liveness_epoch()?,
+        };
+        let connections = self.open_checkpoint(session.participant(&state)?, replaced, liveness)?;
         let tracks = session.restore(&state, None, connections).await?;
         // The engine has needed the client's address from the keepalives until now.
         drop(reservation);
@@ -171,16 +189,21 @@ impl Takeover {
         Some(tracks)
     }
 
+    pub(super) fn liveness_epoch(&self) -> Option<LivenessEpoch> {
+        Some(self.group.state().node(self.node)?.liveness_epoch())
+    }
+
     /// Decrypts the checkpoint of a participant that has moved here. Returns its connections if this node may restore all of them.
     fn open_checkpoint(
         &self,
         participant: &Participant,
         replaced: Epoch,
+        liveness: LivenessEpoch,
     ) -> Option<Vec<(Target, ConnectionSnapshot)>> {
         if participant.has_signalling() && !participant.presence.awaits_client {
             return None;
         }
-        self.restorable(participant, replaced)
+        self.restorable(participant, replaced, liveness)
     }
 
     /// Returns the connections of a participant's checkpoint, if this node may restore all of them after a move from `replaced`.
@@ -188,6 +211,7 @@ impl Takeover {
         &self,
         participant: &Participant,
         replaced: Epoch,
+        liveness: LivenessEpoch,
     ) -> Option<Vec<(Target, ConnectionSnapshot)>> {
         let sid = &participant.sid;
         let stored = self.store.checkpoint(sid)?;
@@ -205,10 +229,7 @@ impl Takeover {
         if mode != Mode::Standby {
             return None;
         }
-        let successor = (
-            self.node,
-            self.group.state().node(self.node)?.liveness_epoch(),
-        );
+        let successor = (self.node, liveness);
         let parts = &stored.parts;
         let sealed = [
             (&parts.publisher, &parts.publisher_descriptions),
