@@ -413,6 +413,8 @@ fn configuration(
             "secret": secret,
             "seeds": seeds,
             "node_lost_after": "5s",
+            // The demo's own load balancer switches at once.
+            "region_url_failover": "0s",
         },
         "admin": { "bind": format!("127.0.0.1:{}", ports.admin[index]) },
         "demo": { "enabled": true, "allow_kill": true },

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::State;
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName};
-use flotilla_model::participant::Participant;
+use flotilla_model::participant::{Client, Participant};
 
 /// A participant whose home is this node, but whose client has no session here.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,10 +39,13 @@ impl Orphan {
     }
 }
 
+type TimeoutOf = dyn Fn(&Client) -> Duration + Send + Sync;
+
 /// Tracks how long each local participant has been without a session.
 pub struct Orphans {
     node: NodeId,
     timeout: Duration,
+    timeout_with_backup: Option<Box<TimeoutOf>>,
     since: BTreeMap<(RoomName, ParticipantSid), (Epoch, Instant)>,
 }
 
@@ -53,8 +56,19 @@ impl Orphans {
         Self {
             node,
             timeout,
+            timeout_with_backup: None,
             since: BTreeMap::new(),
         }
+    }
+
+    /// Sets each client's timeout in a cluster of several regions.
+    #[must_use]
+    pub fn with_backup(
+        mut self,
+        timeout_of: impl Fn(&Client) -> Duration + Send + Sync + 'static,
+    ) -> Self {
+        self.timeout_with_backup = Some(Box::new(timeout_of));
+        self
     }
 
     /// Returns the number of local participants without a session.
@@ -86,7 +100,13 @@ impl Orphans {
                     Some((epoch, begun)) if *epoch == participant.epoch => *begun,
                     _ => now,
                 };
-                if now.saturating_duration_since(begun) >= self.timeout {
+                let timeout = match &self.timeout_with_backup {
+                    Some(timeout_of) if state.regions.others().next().is_some() => {
+                        timeout_of(&participant.client)
+                    }
+                    _ => self.timeout,
+                };
+                if now.saturating_duration_since(begun) >= timeout {
                     due.push(orphan(&room.name, participant));
                 }
                 since.insert(key, (participant.epoch, begun));
@@ -110,6 +130,7 @@ fn orphan(room: &RoomName, participant: &Participant) -> Orphan {
 mod tests {
     use super::*;
     use crate::fixture::World;
+    use crate::fixture::regions::Site;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -129,6 +150,21 @@ mod tests {
         assert_eq!(tick(TIMEOUT, false), []);
         assert_eq!(tick(TIMEOUT * 2, false).len(), 1);
         assert_eq!(orphans.count(), 1);
+    }
+
+    #[test]
+    fn client_with_a_longer_ping_timeout_has_longer_to_resume_only_among_several_regions() {
+        let mut site = Site::cluster(2).remove(0);
+        site.done(flotilla_model::fixture::join("r", "a", 1));
+        for (state, timeout) in [(&World::new().state, TIMEOUT), (&site.state, 2 * TIMEOUT)] {
+            let mut orphans = Orphans::new(NodeId(1), TIMEOUT).with_backup(|_| 2 * TIMEOUT);
+            let start = Instant::now();
+            let mut due = |after| orphans.tick(start + after, state, |_, _| false).len();
+            assert_eq!(
+                [Duration::ZERO, timeout * 9 / 10, timeout].map(&mut due),
+                [0, 0, 1]
+            );
+        }
     }
 
     #[test]

@@ -299,7 +299,7 @@ pub enum Command {
         /// with the checkpoint.
         credit: SendCredit,
     },
-    /// Reports that one of a checkpoint's [remote standbys](SendCredit::remote_standbys) has stored it.
+    /// Reports that a checkpoint's [remote standby](SendCredit::remote_standby) has stored it.
     RaiseCeiling {
         /// The peer connection that the checkpoint belongs to.
         peer: PeerId,

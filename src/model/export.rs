@@ -400,7 +400,7 @@ impl State {
             || present.any(|one| {
                 one.needs_seat()
                     && one.presence.imported_from.is_none()
-                    && !one.presence.awaits_client
+                    && one.presence.has_client()
             })
     }
 

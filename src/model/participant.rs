@@ -230,6 +230,9 @@ pub struct Presence {
     /// because the client knows its address.
     #[cbor(n(5), tag(16))]
     pub standby: Option<NodeId>,
+    /// The silent region from which a standby has taken the client over, until the client resumes.
+    #[cbor(n(6), tag(18))]
+    pub lost_region: Option<Region>,
 }
 
 impl Client {
@@ -250,6 +253,18 @@ impl Client {
 }
 
 impl Presence {
+    /// Whether the client has shown itself at its home: by a join, a resume, or ICE checks after the loss of its region.
+    #[must_use]
+    pub const fn has_client(&self) -> bool {
+        !self.awaits_client || self.lost_region.is_some()
+    }
+
+    /// Records that the client has joined or resumed at its home.
+    pub(crate) fn end_wait(&mut self) {
+        self.awaits_client = false;
+        self.lost_region = None;
+    }
+
     /// Returns whether this is an outdated copy from another region: the client has rejoined since
     /// the copy was made. `rejoins` is the client's own count.
     ///

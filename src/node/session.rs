@@ -153,15 +153,15 @@ impl Sessions {
             wall: UnixMillis(wall_clock_ms()),
         };
         let mut session = Session::join_as(started, joining, former.as_deref());
-        session.set_has_backup_region(
-            self.group
-                .state()
-                .remote_standby(session.sid(), self.config.node)
-                .is_some(),
-        );
-        if !self.group.state().has_clients_in_room(session.room()) {
+        let state = self.group.state();
+        let has_standby = state
+            .remote_standby(session.sid(), self.config.node)
+            .is_some();
+        session.set_has_backup_region(has_standby && state.all_read(18));
+        if !state.has_clients_in_room(session.room()) {
             self.backlog().count_call(started);
         }
+        drop(state);
         if !is_registered {
             self.hub
                 .register(session.room(), session.sid(), session.identity(), &inbox);

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_model::id::NodeId;
+use flotilla_model::participant::Client;
 use flotilla_model::room::{RoomOptions, RoomSetup};
 
 use crate::ice_servers::IceServer;
+use crate::quirks::has_rust_core;
 use crate::seal::Cipher;
 use crate::token::Keys;
 
@@ -256,7 +258,30 @@ pub struct SessionConfig {
     pub proposal_retry_interval: Duration,
 }
 
+/// Margin between the failover of a URL and the earliest ping timeout.
+const FAILOVER_MARGIN: Duration = Duration::from_secs(5);
+
 impl SessionConfig {
+    /// Returns the ping timeout in a region that has a backup region. SDKs on the Rust core try only one resume,
+    /// so theirs outlasts the failover of a lost region's URL.
+    pub(crate) fn ping_timeout_with_backup(&self, client: &Client) -> Duration {
+        if !self.has_remote_standby_candidate
+            || self.url_failover.is_zero()
+            || !has_rust_core(client)
+        {
+            return self.ping_timeout;
+        }
+        self.ping_timeout
+            .max(self.url_failover + self.ping_interval + FAILOVER_MARGIN)
+    }
+
+    /// Returns how long a client without a session has to resume, in a region that has a backup region.
+    /// A longer ping timeout lets it notice a frozen node later.
+    #[must_use]
+    pub fn resume_timeout_with_backup(&self, client: &Client) -> Duration {
+        self.resume_timeout + (self.ping_timeout_with_backup(client) - self.ping_timeout)
+    }
+
     /// Creates a configuration with LiveKit's defaults. A node must replace the cipher, whose key is public.
     #[must_use]
     pub fn new(node: NodeId, keys: Keys) -> Self {
@@ -274,7 +299,7 @@ impl SessionConfig {
             own_stun_url: None,
             allow_pause: true,
             has_safari_standby_candidate: false,
-            has_remote_standby_candidate: false,
+            has_remote_standby_candidate: true,
             has_ice_tcp: true,
             fallback: FallbackConfig {
                 on_failure: true,

@@ -4,7 +4,7 @@ mod holders;
 mod restrictions;
 mod services;
 
-use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
+use flotilla_model::command::{Command, CreateRoom, Join, ParticipantUpdate, Rehome, Rejection};
 use flotilla_model::encoding::{decode_snapshot, encode_snapshot};
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::fixture::{create, join, join_of, leave, publish, track};
@@ -143,6 +143,46 @@ fn resuming_in_another_region_emits_no_participant_left_event_in_any_region() {
             assert_eq!(site.participant("r", "a").map(|a| a.home), Some(NodeId(12)));
             assert_eq!(departures(site), 0);
         }
+    }
+}
+
+#[test]
+fn call_on_a_remote_standby_outlasts_the_end_of_its_room_in_the_silent_region() {
+    for has_expired in [false, true] {
+        let mut sites = regions_with_participant();
+        let a = sites[1].participant("r", "a").expect("is imported").clone();
+        let moves = vec![Rehome {
+            room: "r".into(),
+            identity: a.identity.clone(),
+            sid: a.sid.clone(),
+            epoch: a.epoch,
+            home: NodeId(12),
+        }];
+        sites[1].done(Command::MoveToStandby { moves });
+        if has_expired {
+            let report = silence(&sites[0], &["r1", "r2"]);
+            sites[0].done(report);
+            sites[0].done(Command::Leave {
+                room: "r".into(),
+                identity: a.identity.clone(),
+                sid: Some(a.sid.clone()),
+                reason: LeaveReason::SignalClose,
+                revoke_before: None,
+                epoch: Some(a.epoch),
+            });
+            for site in &mut sites {
+                site.clock.0 += 600_000;
+            }
+            sites[0].done(Command::Expire);
+            assert!(sites[0].state.rooms.is_empty());
+            let report = silence(&sites[0], &[]);
+            sites[0].done(report);
+        }
+        converge(&mut sites);
+        for site in &sites {
+            assert_eq!(site.participant("r", "a").map(|a| a.home), Some(NodeId(12)));
+        }
+        assert_eq!(departures(&sites[1]), 0);
     }
 }
 

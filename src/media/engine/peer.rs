@@ -313,7 +313,7 @@ impl Peer {
     ) -> Option<PathSnapshot> {
         let mut path = self.ice_snapshot()?;
         path.streams = self.sent_streams(now, id, router);
-        path.ceilings = self.ceilings();
+        path.ceiling = self.ceiling();
         Some(path)
     }
 

@@ -21,7 +21,7 @@ pub struct SendCredit {
     limits: Vec<(u32, IndexLimit)>,
     /// Counts the connection's checkpoints on this node.
     serial: u64,
-    remote_standbys: Vec<NodeId>,
+    remote_standby: Option<NodeId>,
 }
 
 impl SendCredit {
@@ -57,11 +57,11 @@ impl SendCredit {
         }
     }
 
-    /// Returns the standbys in other regions that must acknowledge this checkpoint, each with
+    /// Returns the standby in another region that must acknowledge this checkpoint with
     /// [`Command::RaiseCeiling`](crate::command::Command::RaiseCeiling).
     #[must_use]
-    pub fn remote_standbys(&self) -> &[NodeId] {
-        &self.remote_standbys
+    pub const fn remote_standby(&self) -> Option<NodeId> {
+        self.remote_standby
     }
 
     /// Returns true if no SRTP packet indices are reserved for any SSRC.

@@ -249,7 +249,7 @@ impl IceAgent {
             client_pwd: None,
             successor: None,
             remote_successor: None,
-            ceilings: None,
+            ceiling: None,
         })
     }
 

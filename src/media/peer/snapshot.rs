@@ -60,9 +60,7 @@ pub struct ParsedSnapshot {
 impl ParsedSnapshot {
     /// Drops the ceiling that protects the restore of `home`, because that node is the new home itself.
     pub fn drop_ceiling_of(&mut self, home: NodeId) {
-        if let Some(ceilings) = &mut self.path.ceilings {
-            ceilings.retain(|ceiling| ceiling.standby != home);
-        }
+        self.path.ceiling.take_if(|ceiling| ceiling.standby == home);
     }
 
     /// Drops the outgoing streams whose track is not allowed. Returns the tracks of the others.

@@ -143,7 +143,7 @@ impl State {
                 let participant = Participant {
                     presence: Presence {
                         imported_from: Some(from.clone()),
-                        ..participant.presence
+                        ..participant.presence.clone()
                     },
                     // Clear the join timeout, because only the region that serves the participant
                     // enforces it.
@@ -544,19 +544,9 @@ impl State {
         let is_winner = match &present {
             Some(present) if present.is_forwarded() => true,
             Some(present) if present.presence.is_from(from) => **present != new,
-            // A standby in that region has taken over a session that this region still lists.
-            // Only such a move skips that many.
-            Some(present)
-                if present.sid == new.sid
-                    && present.epoch.term() < new.epoch.term()
-                    && new.presence.moves.saturating_sub(present.presence.moves)
-                        > super::node::UNKNOWN_MOVES_MAX =>
-            {
-                true
-            }
             // Skip a participant that is still waiting for its client to resume. The client may
             // have left, and a restarted region would bring the participant back.
-            _ if new.presence.awaits_client => false,
+            _ if !new.presence.has_client() => false,
             Some(present) => self.precedence(&new) > self.precedence(present),
             None => true,
         };

@@ -122,7 +122,7 @@ impl State {
             }
         }
         participant.presence.imported_from = None;
-        participant.presence.awaits_client = false;
+        participant.presence.end_wait();
         participant.version = participant.version.saturating_add(VERSION_JUMP);
         let is_active = participant.state == ParticipantState::Active;
         participant.activate_by = (!is_active).then(|| at.after(limit::ACTIVATION_MS));

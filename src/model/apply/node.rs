@@ -15,7 +15,7 @@ use crate::participant::{LeaveReason, Participant, ParticipantState};
 
 /// Moves that a silent region may have made without this one's knowledge. Each has used a range of DTLS
 /// record numbers, so a standby in this region skips as many.
-pub(super) const UNKNOWN_MOVES_MAX: u32 = 7;
+const UNKNOWN_MOVES_MAX: u32 = 7;
 
 impl State {
     /// Registers or updates a node.
@@ -264,8 +264,9 @@ impl State {
             for (rehome, standby, arrival) in moves {
                 match arrival {
                     Some((before, mut after)) => {
-                        after.presence.awaits_client = awaits_client;
                         if awaits_client {
+                            after.presence.awaits_client = true;
+                            after.presence.lost_region = before.presence.imported_from.clone();
                             after.presence.moves =
                                 after.presence.moves.saturating_add(UNKNOWN_MOVES_MAX);
                         }
@@ -383,7 +384,11 @@ impl super::edit::Edit<'_> {
             // The participant's epoch must increase. The room's `epoch` alone can be too low after
             // a rejoin or region change.
             participant.epoch = epoch.max(Epoch(participant.epoch.0.saturating_add(1)));
-            participant.presence.awaits_client = awaits_client;
+            if awaits_client {
+                participant.presence.awaits_client = true;
+            } else {
+                participant.presence.end_wait();
+            }
             // A client without signalling cannot learn of another standby.
             participant.presence.standby = if participant.has_signalling() {
                 standby

@@ -49,7 +49,7 @@ impl State {
             if !awaits_home {
                 participant.activate_by = None;
             }
-            participant.presence.awaits_client = false;
+            participant.presence.end_wait();
         });
         edit.push(RoomEvent::ParticipantUpdated {
             participant: Arc::clone(&participant),

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::orphans::{Orphan, Orphans};
 use flotilla_model::command::Command;
-use flotilla_model::id::NodeId;
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::Group;
 use flotilla_raft::interval::aligned_interval;
+use flotilla_signal::config::SessionConfig;
 use tracing::{debug, info, warn};
 
 use crate::hub::Hub;
@@ -24,10 +24,12 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of participants without a session that one scan removes.
 const LEAVES_MAX: usize = 256;
 
-/// Removes local participants that have had no session for `timeout`. Runs until the task is
+/// Removes local participants that have had no session for their resume timeout. Runs until the task is
 /// dropped.
-pub async fn watch(node: NodeId, group: Group, hub: Hub, timeout: Duration, metrics: Arc<Metrics>) {
-    let mut orphans = Orphans::new(node, timeout);
+pub async fn watch(config: Arc<SessionConfig>, group: Group, hub: Hub, metrics: Arc<Metrics>) {
+    let node = config.node;
+    let mut orphans = Orphans::new(node, config.resume_timeout)
+        .with_backup(move |client| config.resume_timeout_with_backup(client));
     let mut interval = aligned_interval(TICK_INTERVAL);
     let mut seen = None;
     loop {

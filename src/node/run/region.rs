@@ -284,8 +284,12 @@ impl Region {
         let per_second = config.drain_per_second as usize;
         let drain_others = move || _ = drain_others(per_second);
         tasks.spawn(infallible(rebalance::watch(sessions.clone(), drain_others)));
-        let timeout = sessions.config.resume_timeout;
-        let orphans = orphans::watch(id, group(), hub(), timeout, start.metrics.clone());
+        let orphans = orphans::watch(
+            sessions.config.clone(),
+            group(),
+            hub(),
+            start.metrics.clone(),
+        );
         tasks.spawn(infallible(orphans));
         if sessions.config.has_remote_standby_candidate {
             tasks.spawn(infallible(sessions.takeover.clone().watch_regions()));

@@ -159,22 +159,18 @@ impl CheckpointSender {
             Target::Subscriber => (parts.subscriber, parts.subscriber_descriptions) = sealed,
         }
         let mut checkpoint = self.store(session, parts);
-        let mut successors = credit.remote_standbys().to_vec();
+        let mut successors = Vec::from_iter(credit.remote_standby());
         if self.standbys.is_some() || !credit.is_empty() {
             self.takeover.store.with_credits(sid, target, |credits| {
-                let tracker = credits
-                    .as_mut()
-                    .map(|credits| std::mem::take(&mut credits.tracker))
-                    .unwrap_or_default();
-                let mut unconfirmed = credits
+                let (tracker, mut unconfirmed) = credits
                     .take()
-                    .map(|credits| credits.unconfirmed)
+                    .map(|credits| (credits.tracker, credits.unconfirmed))
                     .unwrap_or_default();
                 let session = session.clone();
                 let id = (session.epoch, checkpoint.number);
                 // The acknowledgement of another connection's checkpoint must not reach this one.
                 unconfirmed.retain(|((epoch, _), _)| *epoch == id.0);
-                if !credit.remote_standbys().is_empty() {
+                if credit.remote_standby().is_some() {
                     if unconfirmed.len() == UNCONFIRMED_MAX {
                         unconfirmed.pop_front();
                     }
@@ -289,7 +285,7 @@ impl Credits {
         self.grant(target);
         let mut all = self.unconfirmed.iter();
         if let Some((_, credit)) =
-            all.find(|(known, credit)| *known == id && credit.remote_standbys().contains(&from))
+            all.find(|(known, credit)| *known == id && credit.remote_standby() == Some(from))
         {
             let command = Command::RaiseCeiling {
                 peer: self.session.key.peer(target),

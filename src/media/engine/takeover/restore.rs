@@ -67,7 +67,7 @@ impl Engine {
             }
         };
         peer.negotiation.set_quirks(quirks);
-        peer.inherit_ceilings(from.path.ceilings.take().unwrap_or_default());
+        peer.inherit_ceiling(from.path.ceiling.take());
         for stream in from
             .path
             .streams

@@ -14,7 +14,7 @@ use crate::event::Event;
 use crate::id::PeerId;
 use crate::path::PathKind;
 use crate::peer::credit::SendCredit;
-use crate::peer::credit::ceiling::{Ceiling, Ceilings};
+use crate::peer::credit::ceiling::{Ceiling, CeilingTracker};
 use crate::peer::ice::{Candidate, candidate};
 use crate::peer::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
 
@@ -28,7 +28,7 @@ const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct StandbyState {
     moves: u32,
     standbys: Standbys,
-    ceilings: Ceilings,
+    ceiling: CeilingTracker,
     /// The ICE session, without streams.
     path: Option<PathSnapshot>,
     streams: Vec<SentStream>,
@@ -44,7 +44,7 @@ impl StandbyState {
         self.standbys
             .remote
             .as_ref()
-            .filter(|standby| self.ceilings.may_name(standby.id.0))
+            .filter(|standby| self.ceiling.may_name(standby.id.0))
     }
 
     /// Returns the standbys' candidates. Hosts may share an address, such as that of a container bridge.
@@ -119,19 +119,17 @@ impl Peer {
         })
     }
 
-    /// Returns the ceilings that the next home inherits.
-    pub(crate) fn ceilings(&self) -> Option<Vec<Ceiling>> {
-        self.standby.as_ref()?.ceilings.export()
+    /// Returns the ceiling that the next home inherits.
+    pub(crate) fn ceiling(&self) -> Option<Ceiling> {
+        self.standby.as_ref()?.ceiling.export()
     }
 
-    /// Keeps a restored connection below the ceilings of its previous home.
-    pub(super) fn inherit_ceilings(&mut self, ceilings: Vec<Ceiling>) {
-        if let Some(sender) = self.transport.sender()
-            && !ceilings.is_empty()
-        {
+    /// Keeps a restored connection below the ceiling of its previous home.
+    pub(super) fn inherit_ceiling(&mut self, ceiling: Option<Ceiling>) {
+        if let Some((sender, ceiling)) = self.transport.sender().zip(ceiling) {
             let state = self.standby.get_or_insert_default();
-            state.ceilings = Ceilings::inherit(ceilings);
-            state.ceilings.apply(sender);
+            state.ceiling = CeilingTracker::inherit(ceiling);
+            state.ceiling.apply(sender);
         }
     }
 }
@@ -223,11 +221,11 @@ impl Engine {
             SendCredit::reserve(sender, &streams)
         };
         let remote = state.standbys.remote.as_ref().map(|standby| standby.id.0);
-        state.ceilings.record(now, remote, &mut credit);
+        state.ceiling.record(now, remote, &mut credit);
         // A local standby needs one more skip below the ceiling.
         for stream in streams.iter().filter(|stream| {
             state
-                .ceilings
+                .ceiling
                 .is_near(now, stream, SRTP_INDEX_SKIP + CREDIT_MIN)
         }) {
             tracing::info!(
@@ -243,7 +241,7 @@ impl Engine {
             .block_streams(id, |ssrc| sender.is_blocked(ssrc));
         state.streams.clone_from(&streams);
         let path = peer.standby_path();
-        let ceilings = peer.ceilings();
+        let ceiling = peer.ceiling();
         if std::mem::replace(&mut peer.standby.as_mut()?.path, path.clone()) != path {
             for event in self.trickle_standby(id).unwrap_or_default() {
                 self.push_event(event);
@@ -252,7 +250,7 @@ impl Engine {
         Some((
             path.map(|path| PathSnapshot {
                 streams,
-                ceilings,
+                ceiling,
                 ..path
             }),
             credit,
@@ -286,11 +284,11 @@ impl Engine {
         };
         if let Some((state, sender)) = peer.standby.as_mut().zip(peer.transport.sender()) {
             credit.grant(sender);
-            state.ceilings.apply(sender);
+            state.ceiling.apply(sender);
             self.router
                 .block_streams(id, |ssrc| sender.is_blocked(ssrc));
             state.awaits_credit = None;
-            if std::mem::take(&mut state.is_starved) | state.ceilings.handle_grant(credit) {
+            if std::mem::take(&mut state.is_starved) | state.ceiling.handle_grant(credit) {
                 self.checkpoint_soon(now, id);
             }
         }
@@ -308,7 +306,7 @@ impl Engine {
             .peers
             .get_mut(&id)
             .and_then(|peer| peer.standby.as_mut());
-        if state.is_some_and(|state| state.ceilings.handle_ack(standby, credit)) {
+        if state.is_some_and(|state| state.ceiling.handle_ack(standby, credit)) {
             self.checkpoint_soon(now, id);
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! No log orders that standby's restore and the takeovers in this region. So it skips twice as far as a
 //! local standby, and each checkpoint passes the resulting *ceiling* on to the next home.
+//! A connection has one such standby at a time, because no log orders the restores of two backup regions either.
 //! See `docs/adr/2027-01-04-remote-standby.md`.
 
 use std::collections::BTreeMap;
@@ -16,8 +17,6 @@ use crate::peer::srtp::{IndexLimit, SrtpSender};
 
 /// Time without an acknowledgement after which no further checkpoint names a standby.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of ceilings. Each standby that was lost for good leaves one behind.
-const CEILINGS_MAX: usize = 8;
 
 /// The highest indices that no restore by one standby uses.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
@@ -54,32 +53,30 @@ impl Entry {
     }
 }
 
-/// The ceilings of one connection.
+/// The ceiling of one connection, and the progress of its standby.
 #[derive(Default, Debug)]
-pub(crate) struct Ceilings {
-    entries: Vec<Entry>,
+pub(crate) struct CeilingTracker {
+    entry: Option<Entry>,
     /// The number of the last checkpoint.
     serial: u64,
 }
 
-impl Ceilings {
-    /// Continues with the ceilings of the previous home.
-    pub(crate) fn inherit(ceilings: Vec<Ceiling>) -> Self {
-        let entries = ceilings.into_iter().map(|ceiling| Entry {
-            ceiling,
-            stage: Stage::Retired(0),
-            awaited_since: None,
-        });
+impl CeilingTracker {
+    /// Continues with the ceiling of the previous home.
+    pub(crate) const fn inherit(ceiling: Ceiling) -> Self {
         Self {
-            entries: entries.collect(),
+            entry: Some(Entry {
+                ceiling,
+                stage: Stage::Retired(0),
+                awaited_since: None,
+            }),
             serial: 0,
         }
     }
 
-    /// Returns the ceilings for a checkpoint or a proxy offer, or `None` if there are none.
-    pub(crate) fn export(&self) -> Option<Vec<Ceiling>> {
-        let all = self.entries.iter().map(|entry| entry.ceiling.clone());
-        (!self.entries.is_empty()).then(|| all.collect())
+    /// Returns the ceiling for a checkpoint or a proxy offer.
+    pub(crate) fn export(&self) -> Option<Ceiling> {
+        Some(self.entry.as_ref()?.ceiling.clone())
     }
 
     /// Records a new checkpoint, and completes its `credit`. `standby` is the present standby in the backup region.
@@ -91,14 +88,8 @@ impl Ceilings {
     ) {
         self.serial += 1;
         credit.serial = self.serial;
-        if let Some(standby) = standby
-            && self.entries.len() < CEILINGS_MAX
-            && self
-                .entries
-                .iter()
-                .all(|entry| entry.ceiling.standby != standby)
-        {
-            self.entries.push(Entry {
+        if self.entry.is_none() {
+            self.entry = standby.map(|standby| Entry {
                 ceiling: Ceiling {
                     standby,
                     limits: BTreeMap::new(),
@@ -107,53 +98,53 @@ impl Ceilings {
                 awaited_since: None,
             });
         }
-        for entry in &mut self.entries {
-            entry.awaited_since.get_or_insert(now);
-            let is_present = standby == Some(entry.ceiling.standby);
-            let is_overdue = entry.is_overdue(now);
-            match entry.stage {
-                Stage::Retired(_) => {}
-                _ if is_overdue || !is_present => entry.stage = Stage::Retired(self.serial),
-                _ => {
-                    for (ssrc, limit) in limits_of(credit) {
-                        entry.ceiling.limits.entry(ssrc).or_insert(limit);
-                    }
+        let Some(entry) = &mut self.entry else {
+            return;
+        };
+        entry.awaited_since.get_or_insert(now);
+        let is_present = standby == Some(entry.ceiling.standby);
+        let is_overdue = entry.is_overdue(now);
+        match entry.stage {
+            Stage::Retired(_) => {}
+            _ if is_overdue || !is_present => entry.stage = Stage::Retired(self.serial),
+            _ => {
+                for (ssrc, limit) in limits_of(credit) {
+                    entry.ceiling.limits.entry(ssrc).or_insert(limit);
                 }
             }
-            if is_present || !is_overdue {
-                credit.remote_standbys.push(entry.ceiling.standby);
-            }
+        }
+        if is_present || !is_overdue {
+            credit.remote_standby = Some(entry.ceiling.standby);
         }
     }
 
     /// Whether a checkpoint may name `standby` as its successor.
     pub(crate) fn may_name(&self, standby: NodeId) -> bool {
-        self.entries
-            .iter()
-            .any(|entry| entry.ceiling.standby == standby && entry.stage == Stage::Named)
+        self.entry
+            .as_ref()
+            .is_some_and(|entry| entry.ceiling.standby == standby && entry.stage == Stage::Named)
     }
 
     /// Records that no node of this region can restore a checkpoint before that of `credit`. Returns whether
-    /// the next checkpoint may name a further standby.
+    /// the next checkpoint may name the standby for the first time.
     pub(crate) fn handle_grant(&mut self, credit: &SendCredit) -> bool {
         let is_known = |entry: &&mut Entry| matches!(entry.stage, Stage::Announced(serial) if serial <= credit.serial);
-        let known = self.entries.iter_mut().find(is_known);
+        let known = self.entry.as_mut().filter(is_known);
         known.map(|entry| entry.stage = Stage::Named).is_some()
     }
 
     /// Records that `standby` has replaced its older checkpoints with that of `credit`. Returns whether its ceiling has ended.
     pub(crate) fn handle_ack(&mut self, standby: NodeId, credit: &SendCredit) -> bool {
-        let Some(at) = self
-            .entries
-            .iter()
-            .position(|entry| entry.ceiling.standby == standby)
+        let Some(entry) = self
+            .entry
+            .as_mut()
+            .filter(|entry| entry.ceiling.standby == standby)
         else {
             return false;
         };
-        let entry = &mut self.entries[at];
         entry.awaited_since = None;
         if matches!(entry.stage, Stage::Retired(serial) if serial <= credit.serial) {
-            self.entries.remove(at);
+            self.entry = None;
             return true;
         }
         // A later checkpoint may have SSRCs that this one lacks.
@@ -164,26 +155,23 @@ impl Ceilings {
         false
     }
 
-    /// Lowers the limits of `sender` to the ceilings.
+    /// Lowers the limits of `sender` to the ceiling.
     pub(crate) fn apply(&self, sender: &mut SrtpSender) {
-        for (ssrc, limit) in self.entries.iter().flat_map(|entry| &entry.ceiling.limits) {
+        for (ssrc, limit) in self.entry.iter().flat_map(|entry| &entry.ceiling.limits) {
             sender.lower_limit(*ssrc, *limit);
         }
     }
 
     /// Whether fewer than `packets` are left below the ceiling of a standby that has stopped answering.
     pub(crate) fn is_near(&self, now: Instant, stream: &SentStream, packets: u64) -> bool {
-        let mut silent = self.entries.iter().filter(|entry| entry.is_overdue(now));
-        silent.any(|entry| {
-            let is_near = |ssrc, index| {
-                entry
-                    .ceiling
-                    .limits
-                    .get(&ssrc)
-                    .is_some_and(|limit| index + packets > limit.rtp)
-            };
-            is_near(stream.ssrc, stream.index) || is_near(stream.repair_ssrc, stream.repair_index)
-        })
+        let Some(entry) = self.entry.as_ref().filter(|entry| entry.is_overdue(now)) else {
+            return false;
+        };
+        let is_near = |ssrc, index| {
+            let limit = entry.ceiling.limits.get(&ssrc);
+            limit.is_some_and(|limit| index + packets > limit.rtp)
+        };
+        is_near(stream.ssrc, stream.index) || is_near(stream.repair_ssrc, stream.repair_index)
     }
 }
 
@@ -205,7 +193,7 @@ mod tests {
     const FAR: NodeId = NodeId(7);
 
     fn checkpoint(
-        ceilings: &mut Ceilings,
+        tracker: &mut CeilingTracker,
         now: Instant,
         standby: Option<NodeId>,
         ssrc: u32,
@@ -221,16 +209,13 @@ mod tests {
             )],
             ..SendCredit::default()
         };
-        ceilings.record(now, standby, &mut credit);
+        tracker.record(now, standby, &mut credit);
         credit
     }
 
     /// Returns each SSRC with the index of the checkpoint that sets its ceiling.
-    fn indices(ceilings: &Ceilings) -> Vec<(u32, u64)> {
-        let limits = ceilings
-            .entries
-            .iter()
-            .flat_map(|entry| &entry.ceiling.limits);
+    fn indices(tracker: &CeilingTracker) -> Vec<(u32, u64)> {
+        let limits = tracker.entry.iter().flat_map(|entry| &entry.ceiling.limits);
         limits
             .map(|(ssrc, limit)| (*ssrc, limit.rtp - 2 * SRTP_INDEX_SKIP))
             .collect()
@@ -239,39 +224,55 @@ mod tests {
     #[test]
     fn standby_is_named_only_after_local_standbys_know_its_ceiling() {
         let now = crate::test_epoch();
-        let ceilings = &mut Ceilings::default();
-        let without = checkpoint(ceilings, now, None, 1, 0);
-        let with = checkpoint(ceilings, now, Some(FAR), 1, 10);
-        assert!(!ceilings.handle_grant(&without) && !ceilings.may_name(FAR));
-        assert!(ceilings.handle_grant(&with) && ceilings.may_name(FAR));
+        let tracker = &mut CeilingTracker::default();
+        let without = checkpoint(tracker, now, None, 1, 0);
+        let with = checkpoint(tracker, now, Some(FAR), 1, 10);
+        assert!(!tracker.handle_grant(&without) && !tracker.may_name(FAR));
+        assert!(tracker.handle_grant(&with) && tracker.may_name(FAR));
     }
 
     #[test]
     fn ceiling_rises_only_with_an_acknowledgement_and_keeps_later_ssrcs() {
         let now = crate::test_epoch();
-        let ceilings = &mut Ceilings::default();
-        checkpoint(ceilings, now, Some(FAR), 1, 10);
-        let second = checkpoint(ceilings, now, Some(FAR), 1, 20);
-        let third = checkpoint(ceilings, now, Some(FAR), 2, 5);
-        assert_eq!(indices(ceilings), [(1, 10), (2, 5)]);
-        ceilings.handle_ack(FAR, &second);
-        assert_eq!(indices(ceilings), [(1, 20), (2, 5)]);
-        ceilings.handle_ack(FAR, &third);
-        assert_eq!(indices(ceilings), [(2, 5)]);
+        let tracker = &mut CeilingTracker::default();
+        checkpoint(tracker, now, Some(FAR), 1, 10);
+        let second = checkpoint(tracker, now, Some(FAR), 1, 20);
+        let third = checkpoint(tracker, now, Some(FAR), 2, 5);
+        assert_eq!(indices(tracker), [(1, 10), (2, 5)]);
+        tracker.handle_ack(FAR, &second);
+        assert_eq!(indices(tracker), [(1, 20), (2, 5)]);
+        tracker.handle_ack(FAR, &third);
+        assert_eq!(indices(tracker), [(2, 5)]);
     }
 
     #[test]
     fn silent_standby_keeps_its_ceiling_and_learns_of_no_new_ssrc() {
         let now = crate::test_epoch();
-        let ceilings = &mut Ceilings::default();
-        let named = checkpoint(ceilings, now, Some(FAR), 1, 10);
-        ceilings.handle_grant(&named);
-        let unnamed = checkpoint(ceilings, now + ACK_TIMEOUT, Some(FAR), 2, 0);
-        assert!(!ceilings.may_name(FAR) && unnamed.remote_standbys == [FAR]);
-        let replaced = checkpoint(ceilings, now + ACK_TIMEOUT, None, 2, 0);
-        assert!(replaced.remote_standbys.is_empty());
-        assert!(!ceilings.handle_ack(FAR, &named));
-        assert_eq!(indices(ceilings), [(1, 10)]);
-        assert!(ceilings.handle_ack(FAR, &unnamed) && ceilings.export().is_none());
+        let tracker = &mut CeilingTracker::default();
+        let named = checkpoint(tracker, now, Some(FAR), 1, 10);
+        tracker.handle_grant(&named);
+        let unnamed = checkpoint(tracker, now + ACK_TIMEOUT, Some(FAR), 2, 0);
+        assert!(!tracker.may_name(FAR) && unnamed.remote_standby == Some(FAR));
+        let replaced = checkpoint(tracker, now + ACK_TIMEOUT, None, 2, 0);
+        assert!(replaced.remote_standby.is_none());
+        assert!(!tracker.handle_ack(FAR, &named));
+        assert_eq!(indices(tracker), [(1, 10)]);
+        assert!(tracker.handle_ack(FAR, &unnamed) && tracker.export().is_none());
+    }
+
+    #[test]
+    fn next_standby_is_named_only_after_the_former_one_has_dropped_its_checkpoint() {
+        let now = crate::test_epoch();
+        let next = NodeId(8);
+        let tracker = &mut CeilingTracker::default();
+        let named = checkpoint(tracker, now, Some(FAR), 1, 10);
+        tracker.handle_grant(&named);
+        let retired = checkpoint(tracker, now, Some(next), 1, 20);
+        tracker.handle_grant(&retired);
+        tracker.handle_ack(next, &retired);
+        assert!(!tracker.may_name(FAR) && !tracker.may_name(next));
+        assert!(tracker.handle_ack(FAR, &retired));
+        let announced = checkpoint(tracker, now, Some(next), 1, 30);
+        assert!(tracker.handle_grant(&announced) && tracker.may_name(next));
     }
 }

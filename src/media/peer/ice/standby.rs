@@ -348,7 +348,7 @@ mod tests {
             streams: Vec::new(),
             successor: None,
             remote_successor: None,
-            ceilings: None,
+            ceiling: None,
         }
     }
 

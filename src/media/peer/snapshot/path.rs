@@ -67,7 +67,7 @@ pub struct PathSnapshot {
     pub remote_successor: Option<(NodeId, LivenessEpoch)>,
     /// The indices that a new home must not exceed, because a node of another region may restore them.
     #[n(9)]
-    pub(crate) ceilings: Option<Vec<Ceiling>>,
+    pub(crate) ceiling: Option<Ceiling>,
 }
 
 /// The outbound RTP state of one subscription.

@@ -74,7 +74,7 @@ fn snapshot() -> ConnectionSnapshot {
             kind: PathKind::Udp(2),
             streams: vec![stream],
             remote_successor: None,
-            ceilings: None,
+            ceiling: None,
             client_pwd: Some("p".into()),
             successor: None,
         }),

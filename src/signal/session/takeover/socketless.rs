@@ -30,8 +30,6 @@ const FORWARDER_LOSS_DELAY: Duration = Duration::from_secs(5);
 const RETURN_TIME: Duration = Duration::from_secs(30);
 /// The least time that a participant stays after the loss of its region, as it does without a standby.
 const STAY_MIN: Duration = Duration::from_secs(60);
-/// Margin between the failover of a URL and the earliest ping timeout.
-const FAILOVER_MARGIN: Duration = Duration::from_secs(5);
 /// Linux gives up an unanswered TCP connection after about 15 minutes. Older SDKs on the Rust core resume only then.
 const TCP_TIMEOUT: Duration = Duration::from_secs(17 * 60);
 
@@ -56,18 +54,16 @@ pub(in crate::session) struct Socketless {
 }
 
 impl Live {
-    /// Returns the ping timeout for the join response. SDKs on the Rust core try only one resume, so theirs
-    /// outlasts the failover of a lost region's URL.
+    /// Returns the ping timeout for the join response.
     pub(in crate::session) fn ping_timeout(&self, core: &Core) -> Duration {
         let config = &core.config;
         let can_wait =
             core.has_backup_region && core.takes_remote_standby() && core.kind.is_logged();
-        if can_wait && has_rust_core(&self.me.client) && !config.url_failover.is_zero() {
-            return config
-                .ping_timeout
-                .max(config.url_failover + config.ping_interval + FAILOVER_MARGIN);
+        if can_wait {
+            config.ping_timeout_with_backup(&self.me.client)
+        } else {
+            config.ping_timeout
         }
-        config.ping_timeout
     }
 
     /// Continues without a signal connection, for as long as ICE works.
