@@ -78,7 +78,7 @@ impl ConnectionSnapshot {
     /// Advances all indices by one skip, which belongs to a standby in the home's own region. A standby
     /// in another region calls this before it restores the connection.
     pub fn skip_local_standby(&mut self) {
-        self.transport.skip_rtcp(SRTCP_INDEX_SKIP);
+        self.transport.skip_takeover(SRTCP_INDEX_SKIP);
         for stream in self.path.iter_mut().flat_map(|path| &mut path.streams) {
             stream.index += SRTP_INDEX_SKIP;
             stream.repair_index += SRTP_INDEX_SKIP;

@@ -150,8 +150,12 @@ impl TransportSnapshot {
         self.0.delivered.as_deref().unwrap_or_default()
     }
 
-    pub(super) const fn skip_rtcp(&mut self, indices: u32) {
+    /// Skips `indices` of SRTCP, and the SCTP numbers of one takeover.
+    pub(super) fn skip_takeover(&mut self, indices: u32) {
         self.0.rtcp_sent = self.0.rtcp_sent.saturating_add(indices);
+        if let Some(association) = &mut self.0.sctp {
+            association.skip_takeover();
+        }
     }
 
     pub(crate) const fn with_bandwidth(mut self, bandwidth: Option<BandwidthSnapshot>) -> Self {

@@ -12,6 +12,16 @@ const TSN_SKIP: u32 = 1 << 16;
 /// Number of SSNs skipped per stream. It must stay below half of the 16-bit range.
 const SSN_SKIP: u16 = 1 << 14;
 
+impl AssociationState {
+    /// Advances the outgoing numbers as a restore by another node would have, whether or not one happened.
+    pub(crate) fn skip_takeover(&mut self) {
+        let mut ids: Vec<u16> = self.streams.iter().map(|(id, _)| *id).collect();
+        ids.extend(self.channels.iter().flatten().flatten());
+        ids.extend(self.custom.iter().flatten());
+        Outbound::new(self, ids.into_iter(), 0).skip(self);
+    }
+}
+
 /// Maps rtc-sctp's outgoing TSNs and SSNs to the numbering that the client expects after a
 /// takeover.
 pub(super) struct Outbound {

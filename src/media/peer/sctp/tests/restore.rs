@@ -318,6 +318,27 @@ fn sctp_association_survives_takeover_if_the_checkpoint_counts_an_unsent_forward
 }
 
 #[test]
+fn remote_standby_restores_the_association_whether_or_not_a_local_one_has() {
+    for has_local_restore in [false, true] {
+        let mut link = Link::ready();
+        link.exchange_messages();
+        link.settle();
+        let mut state = link.state();
+        if has_local_restore {
+            link.take_over(state.clone(), 0, DELAY);
+            link.received.clear();
+            link.exchange_messages();
+            link.settle();
+        }
+        state.skip_takeover();
+        link.take_over(state, 0, DELAY);
+        link.received.clear();
+        link.exchange_messages();
+        assert_eq!(link.browser.restarts, 0, "{has_local_restore}");
+    }
+}
+
+#[test]
 fn fragmented_messages_arrive_intact_after_takeover() {
     let mut link = Link::ready();
     let state = link.state();
