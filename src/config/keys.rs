@@ -251,8 +251,8 @@ const KEYS: &[Key] = &[
     node(
         "rtc.standby_candidate_remote",
         "true or false",
-        "false",
-        "Also give clients on libwebrtc a candidate in the backup region, so that their calls continue there when their region falls silent. This is experimental. Use the same value on all nodes. See docs/regions.md.",
+        "true",
+        "Also give clients on libwebrtc a candidate in the backup region, so that their calls continue there when their region falls silent. Use the same value on all nodes. See docs/regions.md.",
     ),
     node(
         "rtc.enable_loopback_candidate",
@@ -600,7 +600,7 @@ const KEYS: &[Key] = &[
         "cluster.region_url_failover",
         "duration",
         "30s",
-        "Longest time until a lost region's URL leads to another region, such as the DNS health check plus the TTL. With rtc.standby_candidate_remote, the Python and Rust SDKs get a ping timeout that outlasts it. Set 0s if a load balancer in front of all regions switches at once. At most 10m.",
+        "Longest time until a lost region's URL leads to another region, such as the DNS health check plus the TTL. With rtc.standby_candidate_remote, the SDKs on LiveKit's Rust core get a ping timeout that outlasts it. Set 0s if a load balancer in front of all regions switches at once. At most 10m.",
     ),
     node(
         "cluster.data_dir",

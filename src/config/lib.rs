@@ -498,7 +498,7 @@ impl Config {
             node_ips: file.rtc.node_ip.0,
             addresses,
             has_standby_candidate: file.rtc.standby_candidate.unwrap_or(true),
-            has_remote_standby_candidate: file.rtc.standby_candidate_remote.unwrap_or(false),
+            has_remote_standby_candidate: file.rtc.standby_candidate_remote.unwrap_or(true),
             has_safari_standby_candidate: file.rtc.standby_candidate_safari.unwrap_or(false),
             loopback_candidate: file
                 .rtc
