@@ -215,8 +215,8 @@ async fn check(shared: Arc<Shared>, index: usize) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let is_resetting = shared.is_resetting.load(Ordering::Relaxed);
-        let limit = if !is_resetting {
+        let is_resetting = || shared.is_resetting.load(Ordering::Relaxed);
+        let limit = if !is_resetting() {
             CHECK_TIMEOUT_PASSIVE
         } else if shared.expects_silence.load(Ordering::Relaxed) {
             CHECK_TIMEOUT
@@ -226,7 +226,8 @@ async fn check(shared: Arc<Shared>, index: usize) {
         let response = tokio::time::timeout(limit, is_healthy(shared.nodes[index])).await;
         let (responsive, healthy) = match response {
             Ok(Ok(healthy)) => (true, healthy),
-            Ok(Err(_)) | Err(_) => (!is_resetting, false),
+            // A check may have begun before the fault that turned the resets off.
+            Ok(Err(_)) | Err(_) => (!is_resetting(), false),
         };
         shared.responsive.send_if_modified(|all| {
             let before = std::mem::replace(&mut all[index], responsive);
