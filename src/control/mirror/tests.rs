@@ -327,6 +327,58 @@ fn room_closed_by_other_regions_returns_after_a_partition_but_not_after_a_region
 }
 
 #[test]
+fn expired_room_takes_the_newer_sid_if_its_last_client_leaves_right_after_a_partition() {
+    let mut sites = regions_with_participant();
+    for site in &mut sites[1..] {
+        site.done(silence(site, &["r0"]));
+        site.done(RegionCommand::Evict("r0".into()));
+        site.clock.0 += 3_600_000;
+        site.done(Command::Expire);
+    }
+    sites[1].done(Command::CreateRoom(CreateRoom {
+        sid: "RM_new".into(),
+        ..create("r")
+    }));
+    sites[1].done(join("r", "b", 11));
+    sites[0].clock = sites[1].clock;
+    replicate(&mut sites, 1, 0);
+    sites[0].done(leave("r", "a"));
+    converge(&mut sites);
+    for site in &sites {
+        assert_eq!(
+            site.state.rooms[&RoomName::from("r")].sid.as_str(),
+            "RM_new"
+        );
+    }
+}
+
+#[test]
+fn lost_region_keeps_an_expired_room_while_its_participants_region_exports_it() {
+    let mut sites = regions_with_participant();
+    sites[1].hold("r");
+    sites[2].hold("r");
+    converge(&mut sites);
+    let term = sites[2].state.region(&"r2".into()).expect("is known").term;
+    sites[2].done(status("r2", term, RegionStatus::Lost));
+    let expire = |site: &mut Site, silent: &str| {
+        site.done(silence(site, &[silent]));
+        site.done(RegionCommand::Evict(silent.into()));
+        site.clock.0 += 3_600_000;
+        site.done(Command::Expire);
+        assert!(site.state.rooms.is_empty());
+    };
+    expire(&mut sites[1], "r0");
+    replicate(&mut sites, 1, 2);
+    assert!(sites[2].participant("r", "a").is_some());
+
+    sites[0].done(leave("r", "a"));
+    expire(&mut sites[0], "r1");
+    sites[2].clock = sites[0].clock;
+    replicate(&mut sites, 0, 2);
+    assert!(sites[2].state.rooms.is_empty());
+}
+
+#[test]
 fn mirror_retries_only_the_records_that_the_local_state_has_lost() {
     let mut sites = regions_with_participant();
     let mut now = Instant::now();

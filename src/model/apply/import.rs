@@ -181,8 +181,15 @@ impl State {
                 is_change
             }
             Key::Room(name) => {
-                self.import_audience_nodes(context, name, from, &BTreeSet::new())
-                    | self.remove_source(name, from)
+                let is_change = self.import_audience_nodes(context, name, from, &BTreeSet::new())
+                    | self.remove_source(name, from);
+                let has_ended = self.rooms.get(name).is_some_and(|room| {
+                    self.has_expired(name, room.created_at) && !self.is_used(context.at, room)
+                });
+                if is_change && has_ended && self.is_own_region_lost() && self.all_read(18) {
+                    self.close_room(context, name, LeaveReason::RoomClosed);
+                }
+                is_change
             }
             Key::Index(room) => self.put_index(from, *room, None),
             // Keep these kinds of record when the other region stops exporting them, because they
@@ -276,16 +283,20 @@ impl State {
 
     /// Returns whether a room that expired in another region is still in use here.
     ///
-    /// Participants imported from other regions count too, unless their records are stale. They are
-    /// stale if this region was declared lost. They are also stale in a two-region cluster, because
-    /// the room expired in their own region.
+    /// Participants imported from other regions count too, unless their records are stale. In a region
+    /// that was declared lost, they are stale once their own region stops exporting the room. They are
+    /// always stale in a two-region cluster, because the room expired in their own region.
     fn is_used(&self, at: UnixMillis, room: &Room) -> bool {
-        let is_stale = self.is_own_region_lost() || self.regions.others().count() == 1;
-        let mut presences = room.participants.values().map(|one| &one.presence);
+        let is_pair = self.regions.others().count() == 1;
+        let may_be_stale = is_pair || self.is_own_region_lost();
+        let is_exported =
+            |region| !is_pair && self.all_read(18) && self.regions.has_part_of(region, &room.name);
+        let mut sources =
+            (room.participants.values()).filter_map(|one| one.presence.imported_from.as_ref());
         room.close_at > Some(at)
             || self.is_occupied(room)
-            || !is_stale
-                && (room.audience.is_some() || presences.any(|one| one.imported_from.is_some()))
+            || !may_be_stale && room.audience.is_some()
+            || sources.any(|region| !may_be_stale || is_exported(region))
     }
 
     /// Stores a restriction of this or another region. Closes a deleted room, and removes the participants
@@ -382,12 +393,7 @@ impl State {
         let is_alive = header.is_occupied || header.close_at > Some(context.at);
         // A recovering region may still export a room that has closed. Do not merge it into a newer room of the
         // same name.
-        let ended = self
-            .regions
-            .tombstones
-            .get(&Subject::EmptyRoom(name.clone()).into_key());
-        let is_open = header.close_at.is_none()
-            && ended.is_none_or(|ended| header.created_at > ended.created_at);
+        let is_open = header.close_at.is_none() && !self.has_expired(name, header.created_at);
         // A new holder needs the creator's dispatches at once, even if all clients are in third regions.
         let is_requested = || {
             self.regions
@@ -431,6 +437,13 @@ impl State {
         }
     }
 
+    /// Whether a room with this name and creation time has expired in some region, while another was unreachable.
+    fn has_expired(&self, name: &RoomName, created_at: UnixMillis) -> bool {
+        let key = Subject::EmptyRoom(name.clone()).into_key();
+        let tombstone = self.regions.tombstones.get(&key);
+        tombstone.is_some_and(|tombstone| created_at <= tombstone.created_at)
+    }
+
     /// Gives a copy the sid and settings of its oldest source. A merge could keep those of an earlier room with
     /// this name, which the holders would get when this region becomes one.
     fn replace_copy(
@@ -462,11 +475,17 @@ impl State {
     }
 
     /// Merges another region's sid, options and metadata for a room into the local room. The older
-    /// room's sid wins. For options and metadata, the later write wins.
+    /// room's sid wins, unless that room has expired. For options and metadata, the later write wins.
     fn merge_room(&mut self, context: &mut Context<'_>, room: &Room, header: &RoomHeader) -> bool {
         let mut ours = room.stamps();
         let theirs = &header.stamps;
-        let takes_sid = (header.created_at, &header.sid) < (room.created_at, &room.sid);
+        // The other regions refuse the sid of an expired room, unless this region has a client in it.
+        let is_refused = self.all_read(18)
+            && room.close_at.is_none()
+            && !self.is_occupied(room)
+            && self.has_expired(&room.name, room.created_at);
+        let takes_sid = (header.created_at, &header.sid) < (room.created_at, &room.sid)
+            || is_refused && !self.has_expired(&room.name, header.created_at);
         let takes_options =
             (theirs.options.rank(), &header.options) > (ours.options.rank(), &room.options);
         let takes_metadata =
