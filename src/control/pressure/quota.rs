@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{FULL, Rate, SPARE, scale};
+use super::{FULL, PAUSING, Rate, SPARE, scale};
 
 /// Period over which the CPU time is averaged. A level lasts at least this long.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -42,7 +42,8 @@ const LEVELS: [Level; 4] = [
     Level {
         pause: Duration::from_millis(60),
         uses: 70..u64::MAX,
-        pressure: [(0, FULL), (100, FULL)],
+        // Without a reserve, this node is no place for another node's paused rooms.
+        pressure: [(80, FULL), (90, PAUSING)],
     },
 ];
 

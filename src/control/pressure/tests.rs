@@ -120,7 +120,7 @@ fn node_at_its_cpu_quota_reads_in_larger_batches_before_it_is_full() {
         (51, 3, 20, 33),
         (90, 2, 40, SPARE),
         (88, 3, 40, FULL),
-        (100, 4, 60, FULL),
+        (100, 4, 60, PAUSING),
         (75, 4, 60, FULL),
         (66, 4, 40, 52),
         (20, 7, 0, 8),
