@@ -325,7 +325,13 @@ impl State {
             self.close_deleted(context, key.room, revocation.before);
             return true;
         }
-        let Some(room) = self.held_room(key.room).cloned() else {
+        // A remote standby must not take over a revoked participant from its region's copy.
+        let copy = || {
+            let own = self.regions.own_name()?;
+            let has_copy = self.regions.replicas(key.room).contains(&own) && self.all_read(18);
+            has_copy.then(|| self.search_room(key.room))?
+        };
+        let Some(room) = self.held_room(key.room).or_else(copy).cloned() else {
             return true;
         };
         let name = &room.name;
@@ -351,13 +357,16 @@ impl State {
         true
     }
 
+    /// Visits all rooms, because a backup region has no hold that would name the room.
+    fn search_room(&self, hash: RoomHash) -> Option<&Arc<Room>> {
+        (self.rooms.values()).find(|room| RoomHash::of(&room.name) == hash)
+    }
+
     fn close_deleted(&mut self, context: &mut Context<'_>, hash: RoomHash, before: UnixMillis) {
-        // A backup region has no hold that would name the room. Such deletions are rare.
-        let room = self
-            .rooms
-            .values()
-            .find(|room| RoomHash::of(&room.name) == hash);
-        if let Some(room) = room.filter(|room| room.created_at < before) {
+        if let Some(room) = self
+            .search_room(hash)
+            .filter(|room| room.created_at < before)
+        {
             let tombstone = Tombstone {
                 created_at: room.created_at,
                 rejoins: 0,

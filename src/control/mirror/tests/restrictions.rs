@@ -39,6 +39,25 @@ fn isolated_join(site: &Site, room: &str) -> Step {
 }
 
 #[test]
+fn revocation_removes_a_participant_from_the_copy_of_a_silent_region() {
+    let mut sites = ring();
+    assert!(sites[1].participant("r", "a").is_some());
+    let revoke = Command::Leave {
+        room: "r".into(),
+        identity: "a".into(),
+        sid: None,
+        reason: LeaveReason::ParticipantRemoved,
+        revoke_before: Some(sites[3].clock),
+        epoch: None,
+    };
+    restrict(&mut sites[3], &revoke);
+    for from in [3, 0] {
+        replicate(&mut sites, from, 1);
+        assert!(sites[1].participant("r", "a").is_none());
+    }
+}
+
+#[test]
 fn revocation_holds_in_the_region_that_got_it_and_later_in_the_holder() {
     let mut sites = ring();
     let revoke = Command::Leave {
