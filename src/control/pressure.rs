@@ -232,6 +232,7 @@ pub struct Gauge {
     /// The number of sessions that the measurements reflect, and when that was updated.
     measured_sessions: (f64, Instant),
     quota: Quota,
+    has_lost_node: bool,
     bytes: Rate,
     /// The share of `limit.num_tracks` or `limit.bytes_per_sec`.
     traffic_percent: u32,
@@ -247,6 +248,7 @@ impl Gauge {
             session_waits: Median::default(),
             measured_sessions: (0.0, now),
             quota: Quota::default(),
+            has_lost_node: false,
             bytes: Rate::default(),
             traffic_percent: 0,
         }
@@ -329,16 +331,27 @@ impl Gauge {
         self.quota.turn_interval()
     }
 
-    /// Whether the media threads must pause rooms although they keep up, because they leave signalling too little of
-    /// the CPU quota. Clients would otherwise miss their pings, and their resumes would add to the load.
+    /// Records whether a node of the region is lost. Its takeover needs the reserve of the CPU quota at once.
+    pub fn sample_region(&mut self, now: Instant, has_lost_node: bool) {
+        if !std::mem::replace(&mut self.has_lost_node, has_lost_node) && has_lost_node {
+            self.quota.use_reserve(now);
+        }
+    }
+
+    /// Returns the least pressure by which the media threads shed, because they share the CPU quota with signalling.
+    /// `blocks_turns` tells whether a restore or resume waits for them.
     ///
-    /// That applies only if the region `has_lost_node`, so that a flood of requests alone pauses no room.
-    /// `blocks_turns` tells whether a restore or resume waits for the media threads.
+    /// At [`PAUSING`], no paused room continues. At [`MAX`], the rooms that have arrived pause before the running
+    /// ones are late. That needs a lost node, so that a flood of requests alone pauses no room.
     #[must_use]
-    pub fn starves_signalling(&self, has_lost_node: bool, blocks_turns: bool) -> bool {
-        has_lost_node
-            && !self.read_pause().is_zero()
-            && (blocks_turns || self.of(Cause::Sessions).percent >= FULL)
+    pub fn shedding(&self, blocks_turns: bool) -> u32 {
+        let starves_signalling = !self.read_pause().is_zero()
+            && (blocks_turns || self.of(Cause::Sessions).percent >= FULL);
+        if self.has_lost_node && (starves_signalling || self.quota.is_used_up()) {
+            MAX
+        } else {
+            self.quota.percent()
+        }
     }
 
     /// Returns the figure of one cause.

@@ -13,6 +13,9 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// The interval between two restores or resumes on one core. Each takes up to 10 ms, and so less than half of it.
 const TURN_INTERVAL: Duration = Duration::from_millis(25);
 
+/// From this use in percent, the kernel throttles the process in most periods.
+const USED_UP: u64 = 95;
+
 /// One length of the pause.
 struct Level {
     pause: Duration,
@@ -55,6 +58,8 @@ pub(super) struct Quota {
     level: usize,
     /// When the measurements will reflect that level.
     settles_at: Option<Instant>,
+    /// The use of the quota in percent, and its pressure.
+    used: u64,
     percent: u32,
     cores: f64,
 }
@@ -68,10 +73,11 @@ impl Quota {
         };
         self.cores = cores;
         let micros_per_second = self.cpu_time.sample(now, time.as_micros() as u64, WINDOW);
+        let used = (micros_per_second as f64 / cores / 1e4) as u64;
+        self.used = used;
         if self.settles_at.is_some_and(|at| now < at) {
             return;
         }
-        let used = (micros_per_second as f64 / cores / 1e4) as u64;
         let level = &LEVELS[self.level];
         self.percent = scale(used, &level.pressure);
         if !level.uses.contains(&used) {
@@ -82,6 +88,19 @@ impl Quota {
             }
             self.settles_at = Some(now + WINDOW);
         }
+    }
+
+    /// Takes the longest pause at once, if the node is near its quota.
+    pub(super) fn use_reserve(&mut self, now: Instant) {
+        if self.level > 0 {
+            self.level = LEVELS.len() - 1;
+            self.settles_at = Some(now + WINDOW);
+        }
+    }
+
+    /// Whether even the longest pause does not keep the process from being throttled.
+    pub(super) const fn is_used_up(&self) -> bool {
+        self.level == LEVELS.len() - 1 && self.used >= USED_UP
     }
 
     pub(super) const fn percent(&self) -> u32 {

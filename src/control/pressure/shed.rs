@@ -18,6 +18,8 @@ const USUAL_PERIOD: Duration = Duration::from_secs(10);
 const GROWTH_MIN: f64 = 2.0;
 /// No room pauses unless all growth is this share of the load.
 const GROWTH_SHARE_MIN: f64 = 0.05;
+/// Paused rooms with this share of the running rooms' cost can continue at once.
+const CONTINUED_SHARE: f64 = 0.1;
 /// The upper video layers return after this long below [`FULL`].
 const LAYERS_RETURN_AFTER: Duration = Duration::from_secs(10);
 /// The shortest and the longest pause. Each further pause of a room is twice as long.
@@ -147,14 +149,20 @@ impl Shedder {
         }
     }
 
-    /// Lets an eighth of the paused rooms continue, the oldest first.
+    /// Lets some paused rooms continue, the oldest first: an eighth of them, or as many as add little load.
     fn continue_some(&mut self, now: Instant) {
+        let running = (self.rooms.values()).filter(|room| room.paused_until.is_none());
+        let mut budget = CONTINUED_SHARE * running.map(|room| room.cost).sum::<f64>();
         let mut due: Vec<_> = (self.rooms.values_mut())
             .filter(|room| room.paused_until.is_some_and(|until| until <= now))
             .collect();
         due.sort_by_key(|room| room.number);
-        let count = due.len().div_ceil(8);
-        for room in due.into_iter().take(count) {
+        let least = due.len().div_ceil(8);
+        for (index, room) in due.into_iter().enumerate() {
+            budget -= room.cost;
+            if index >= least && budget < 0.0 {
+                break;
+            }
             room.paused_until = None;
             self.changed_at = now;
         }

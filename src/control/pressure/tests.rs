@@ -166,8 +166,41 @@ fn late_signalling_pauses_rooms_only_at_the_quota_after_a_loss() {
                 },
             );
         }
-        assert_eq!(gauge.starves_signalling(has_lost_node, false), expected);
+        gauge.sample_region(start + 2000 * MS, has_lost_node);
+        assert_eq!(gauge.shedding(false) == MAX, expected);
         assert_eq!(gauge.turn_interval(), (cores < 2.0).then_some(25 * MS));
+    }
+}
+
+#[test]
+fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
+    let mut now = Instant::now();
+    let mut gauge = Gauge::new(now, LIMITS);
+    let mut used = Duration::ZERO;
+    for (has_lost_node, percent, seconds, pause_ms, shedding) in [
+        (false, 100, 2, 20, 40),
+        (false, 80, 3, 20, 51),
+        (true, 80, 1, 60, 51),
+        (true, 100, 2, 60, MAX),
+        (true, 92, 2, 60, PAUSING),
+        (true, 80, 2, 60, FULL),
+        (false, 100, 3, 60, PAUSING),
+    ] {
+        for _ in 0..seconds {
+            now += 1000 * MS;
+            used += 10 * percent * MS;
+            let resources = Resources {
+                cpu: Some((used, 1.0)),
+                ..Resources::default()
+            };
+            gauge.sample_resources(now, resources);
+            gauge.sample_region(now, has_lost_node);
+        }
+        assert_eq!(
+            (gauge.read_pause(), gauge.shedding(false)),
+            (pause_ms * MS, shedding),
+            "{percent} %"
+        );
     }
 }
 

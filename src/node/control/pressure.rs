@@ -63,11 +63,10 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
         }
         gauge.sample(now, sample);
         let has_lost_node = (node.group.state().nodes.values()).any(|one| one.state.is_lost());
+        gauge.sample_region(now, has_lost_node);
+        let shedding = gauge.shedding(node.blocks_turns());
         for shard in node.shards.handles() {
-            shard.load().set_quota(
-                gauge.read_pause(),
-                gauge.starves_signalling(has_lost_node, node.blocks_turns()),
-            );
+            shard.load().set_quota(gauge.read_pause(), shedding);
         }
         let pressure = gauge.pressure(sessions);
         for cause in Cause::ALL {

@@ -44,7 +44,7 @@ pub struct SharedLoad {
     percent: AtomicU32,
     busy_percent: AtomicU32,
     read_pause_ms: AtomicU32,
-    starves_signalling: AtomicBool,
+    shedding: AtomicU32,
     is_late: AtomicBool,
     report: Mutex<LoadReport>,
 }
@@ -65,10 +65,9 @@ impl SharedLoad {
         self.is_late.load(Ordering::Relaxed)
     }
 
-    /// Sets how long the shard pauses between reads at the node's CPU quota, and whether it must also pause rooms.
-    pub fn set_quota(&self, pause: Duration, starves_signalling: bool) {
-        self.starves_signalling
-            .store(starves_signalling, Ordering::Relaxed);
+    /// Sets how long the shard pauses between reads at the node's CPU quota, and the least pressure by which it sheds.
+    pub fn set_quota(&self, pause: Duration, shedding: u32) {
+        self.shedding.store(shedding, Ordering::Relaxed);
         self.read_pause_ms
             .store(pause.as_millis() as u32, Ordering::Relaxed);
     }
@@ -166,11 +165,11 @@ impl Shard {
         }
         let before = shedder.paused();
         let had_lowest_layers = shedder.has_lowest_layers();
-        let condition = if shared.starves_signalling.load(Ordering::Relaxed) {
-            (MAX, true)
-        } else {
-            (meter.percent(), meter.is_failing())
-        };
+        let least = shared.shedding.load(Ordering::Relaxed);
+        let condition = (
+            meter.percent().max(least),
+            meter.is_failing() || least >= MAX,
+        );
         shedder.update(now, condition, &rooms, datagrams);
         engine.set_lowest_layers(shedder.has_lowest_layers());
         if shedder.has_lowest_layers() != had_lowest_layers {
