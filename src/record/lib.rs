@@ -16,7 +16,7 @@ mod recorder;
 pub use container::{Format, FormatError};
 pub use join::{ChunkName, Joiner};
 pub use mixer::{AudioCodec, Side};
-pub use recorder::{Chunk, Discards, Recorder};
+pub use recorder::{Chunk, Discards, Recorder, Source};
 
 #[cfg(test)]
 mod tests;

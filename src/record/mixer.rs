@@ -90,6 +90,14 @@ impl Input {
         RATE as u32 / self.codec.clock_rate()
     }
 
+    /// Returns the length of a packet's sound.
+    pub(crate) fn samples(&self, payload: &[u8]) -> i64 {
+        match self.codec {
+            AudioCodec::Opus => opus_samples(payload),
+            _ => payload.len() as i64 * i64::from(self.scale()),
+        }
+    }
+
     fn channels(&self) -> usize {
         1 + usize::from(self.side == Side::Both && self.codec == AudioCodec::Opus)
     }
@@ -183,11 +191,7 @@ impl Mixer {
         packet: &Packet,
         follows_loss: bool,
     ) -> Option<bool> {
-        let samples = match input.codec {
-            AudioCodec::Opus => opus_samples(&packet.payload),
-            _ => packet.payload.len() as i64 * i64::from(input.scale()),
-        };
-        // This also limits the decoding for a sender that is faster than real time.
+        let samples = packet.length;
         if packet.time + samples / 2 < input.end.max(self.time) {
             return Some(false);
         }

@@ -8,10 +8,11 @@ use flotilla_media::rtp::packet::Header;
 
 use crate::container::{Format, FormatError, Frame, Muxer, OPUS_FRAME, opus_samples};
 use crate::depacketizer::Depacketizer;
-use crate::jitter::{JitterBuffer, Packet};
+use crate::jitter::{JitterBuffer, Moment, Packet, Treatment};
 use crate::mixer::{AudioCodec, CONCEAL_MAX, Input, Mixer, Side};
 
-/// How long media waits for late packets. A crash loses this much, besides the current chunk.
+/// How long media waits for reordered packets. A crash loses this much, besides the current chunk.
+/// Audio waits longer only for a stream that is behind.
 const AUDIO_DELAY: Duration = Duration::from_millis(300);
 const VIDEO_DELAY: Duration = Duration::from_millis(600);
 
@@ -37,9 +38,23 @@ pub struct Discards {
     pub late: u64,
 }
 
+/// A stream that a [`Recorder`] takes.
+#[derive(Clone, Copy, Debug)]
+pub struct Source {
+    /// The SSRC of its packets.
+    pub ssrc: u32,
+    /// Its codec. Video ignores this.
+    pub codec: AudioCodec,
+    /// Its channels in a mix.
+    pub side: Side,
+    /// Whether its track is muted. The file does not wait for such a stream.
+    pub is_muted: bool,
+}
+
 struct Stream {
     packets: JitterBuffer,
     input: Input,
+    is_muted: bool,
     has_ended: bool,
 }
 
@@ -52,6 +67,10 @@ pub struct Recorder {
     muxer: Box<dyn Muxer>,
     /// The time of the first frame, in ticks.
     start: Option<i64>,
+    /// The time of the last call of [`Self::advance`], in ticks.
+    now: i64,
+    /// The time up to which audio is written, in ticks.
+    written: i64,
     needs_key_frame: bool,
     discards: Discards,
 }
@@ -66,6 +85,8 @@ impl Recorder {
             video: Depacketizer::default(),
             muxer: format.muxer(None),
             start: None,
+            now: 0,
+            written: 0,
             needs_key_frame: false,
             discards: Discards::default(),
         }
@@ -79,19 +100,24 @@ impl Recorder {
         }
     }
 
-    /// Replaces the streams, each with its SSRC. Waiting packets of the others are still recorded.
-    /// Codec and side matter only for a mix.
-    pub fn set_streams(&mut self, streams: impl IntoIterator<Item = (u32, AudioCodec, Side)>) {
+    /// Replaces the streams. Waiting packets of the others are still recorded.
+    pub fn set_streams(&mut self, sources: impl IntoIterator<Item = Source>) {
         self.streams
             .values_mut()
             .for_each(|stream| stream.has_ended = true);
-        for (ssrc, codec, side) in streams {
-            let new = Stream {
-                packets: JitterBuffer::new(self.format.ticks_per_ms()),
-                input: Input::new(codec, side),
+        let treatment = match self.mixer {
+            Some(_) => Treatment::Mixed,
+            None => Treatment::Copied(self.format),
+        };
+        for source in sources {
+            let stream = self.streams.entry(source.ssrc).or_insert_with(|| Stream {
+                packets: JitterBuffer::new(treatment, self.now),
+                input: Input::new(source.codec, source.side),
+                is_muted: false,
                 has_ended: false,
-            };
-            self.streams.entry(ssrc).or_insert(new).has_ended = false;
+            });
+            stream.is_muted = source.is_muted;
+            stream.has_ended = false;
         }
     }
 
@@ -102,11 +128,16 @@ impl Recorder {
             return;
         };
         let is_taken = self.streams.get_mut(&header.ssrc).is_some_and(|stream| {
+            let payload = packet.slice(header.payload);
             stream.packets.push(Packet {
                 sequence: header.sequence,
                 timestamp: header.timestamp.wrapping_mul(stream.input.scale()),
                 marker: header.marker,
-                payload: packet.slice(header.payload),
+                length: match self.format {
+                    Format::Opus => stream.input.samples(&payload),
+                    _ => 0,
+                },
+                payload,
                 time: self.format.ticks(arrived),
             })
         });
@@ -118,20 +149,15 @@ impl Recorder {
     /// # Errors
     /// The container cannot hold a frame.
     pub fn advance(&mut self, now: Duration, is_last: bool) -> Result<Option<Chunk>, FormatError> {
-        let delay = match self.format {
-            _ if is_last => Duration::ZERO,
-            Format::Opus => AUDIO_DELAY,
-            _ => VIDEO_DELAY,
-        };
-        let until = self.format.ticks(now.saturating_sub(delay));
+        self.now = self.format.ticks(now);
+        let until = self.place(is_last);
         let end = match self.mixer {
-            Some(_) => self.mix(if is_last {
-                until
-            } else {
-                until - CONCEAL_MAX - OPUS_FRAME
-            })?,
+            Some(_) => self.mix(until)?,
             None => self.copy(until)?,
         };
+        if self.format == Format::Opus && self.start.is_some() {
+            self.written = self.written.max(end);
+        }
         self.streams
             .retain(|_, stream| !(stream.has_ended && stream.packets.is_empty()));
         let Some(start) = self.start else {
@@ -165,16 +191,44 @@ impl Recorder {
         std::mem::take(&mut self.discards)
     }
 
+    /// Places the waiting packets. Returns the time up to which the file can be written.
+    fn place(&mut self, is_last: bool) -> i64 {
+        let is_audio = self.format == Format::Opus;
+        let delay = if is_audio { AUDIO_DELAY } else { VIDEO_DELAY };
+        let reordered_until = self.now - self.format.ticks(delay);
+        for stream in self.streams.values_mut() {
+            self.discards.late += stream.packets.place(Moment {
+                now: self.now,
+                reordered_until,
+                written: self.written,
+                is_last: is_last || stream.has_ended,
+            });
+        }
+        let streams = self.streams.values();
+        if is_last {
+            let ends = streams.filter_map(|stream| Some(stream.packets.span()?.1));
+            return ends.fold(self.now, i64::max);
+        }
+        let due = match self.mixer {
+            Some(_) => reordered_until - CONCEAL_MAX - OPUS_FRAME,
+            None => reordered_until,
+        };
+        streams
+            .filter(|stream| is_audio && !stream.has_ended && !stream.is_muted)
+            .filter_map(|stream| stream.packets.complete_until(self.now))
+            .fold(due, |until, complete| until.min(complete - OPUS_FRAME))
+    }
+
     /// Mixes the frames that begin before `until`, and returns their end.
     fn mix(&mut self, until: i64) -> Result<i64, FormatError> {
         let first = || {
             self.streams
                 .values()
-                .filter_map(|stream| stream.packets.next_time())
+                .filter_map(|stream| Some(stream.packets.span()?.0))
                 .min()
                 .filter(|time| *time < until)
         };
-        self.start = self.start.or_else(|| Some(first()?.max(0)));
+        self.start = self.start.or_else(first);
         let (Some(mixer), Some(start)) = (&mut self.mixer, self.start) else {
             return Ok(until);
         };
@@ -222,7 +276,10 @@ impl Recorder {
                 };
                 if let Some(frame) = frame {
                     let time = frame.time - *self.start.get_or_insert(frame.time);
+                    let end = self.muxer.end();
                     self.muxer.write(Frame { time, ..frame })?;
+                    let is_left_out = self.format == Format::Opus && self.muxer.end() == end;
+                    self.discards.late += u64::from(is_left_out);
                 }
             }
         }

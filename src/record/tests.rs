@@ -6,7 +6,9 @@ use bytes::Bytes;
 use opus_rs::{Application, OpusDecoder, OpusEncoder};
 
 use crate::container::Frame;
-use crate::{AudioCodec, Chunk, ChunkName, Format, Joiner, Recorder, Side};
+use crate::{AudioCodec, Chunk, ChunkName, Format, Joiner, Recorder, Side, Source};
+
+mod delay;
 
 /// An RTP packet and its arrival, in milliseconds.
 type Arrival = (f64, Bytes);
@@ -65,18 +67,24 @@ fn beeps(
         .collect()
 }
 
+const fn source(ssrc: u32, side: Side) -> Source {
+    Source {
+        ssrc,
+        codec: AudioCodec::Opus,
+        side,
+        is_muted: false,
+    }
+}
+
 fn dual_channel() -> Recorder {
     let mut recorder = Recorder::mixing(128_000);
-    recorder.set_streams([
-        (1, AudioCodec::Opus, Side::Left),
-        (2, AudioCodec::Opus, Side::Right),
-    ]);
+    recorder.set_streams([source(1, Side::Left), source(2, Side::Right)]);
     recorder
 }
 
 fn copying(format: Format) -> Recorder {
     let mut recorder = Recorder::copying(format);
-    recorder.set_streams([(1, AudioCodec::Opus, Side::Both)]);
+    recorder.set_streams([source(1, Side::Both)]);
     recorder
 }
 
@@ -225,7 +233,10 @@ fn malformed_and_repeated_packets_cost_only_themselves() {
 #[test]
 fn g711_keeps_its_length() {
     let mut recorder = Recorder::mixing(128_000);
-    recorder.set_streams([(1, AudioCodec::Pcmu, Side::Both)]);
+    recorder.set_streams([Source {
+        codec: AudioCodec::Pcmu,
+        ..source(1, Side::Both)
+    }]);
     let square = [[0x90; 8], [0x10; 8]].concat().repeat(10);
     let packets = (0..10).map(|index| {
         (

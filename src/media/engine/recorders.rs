@@ -27,7 +27,7 @@ pub struct RecordedStream {
     pub clock_rate: u32,
     /// The SSRC of the packets.
     pub ssrc: u32,
-    /// The recorder gets no video from before this time.
+    /// The recorder gets no media from before this time. Its audio starts here, up to two seconds ago.
     pub since: Instant,
 }
 

@@ -436,9 +436,11 @@ impl Router {
         let known = &mut self.tracks[key];
         match known.find_subscription(peer) {
             Ok(index) => known.subscriptions[index].settings = settings,
-            Err(index) => known
-                .subscriptions
-                .insert(index, Subscription::new(now, peer, settings, start)),
+            Err(index) => {
+                let mut new = Subscription::new(now, peer, settings, start);
+                new.cold.is_recorder = self.peers.get(&peer).is_some_and(|one| one.is_recorder);
+                known.subscriptions.insert(index, new);
+            }
         }
         self.bind(peer, track);
         self.allocate_soon(peer);

@@ -137,6 +137,8 @@ pub struct Cold {
     pub has_prefetched: bool,
     /// Whether the client also receives another video track.
     pub has_other_video: bool,
+    /// Whether the subscriber is a recorder, which also wants the audio from just before it has subscribed.
+    pub is_recorder: bool,
     catch_up: Option<CatchUp>,
     /// How often the subscription has started again from the cache.
     repeats: u8,
@@ -226,6 +228,7 @@ impl Subscription {
                 has_prefetched: false,
                 repeats: 0,
                 has_other_video: false,
+                is_recorder: false,
                 catch_up: None,
                 history: History::default(),
                 other: placeholder,

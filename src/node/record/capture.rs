@@ -1,6 +1,6 @@
 //! Follows a recording's tracks, and turns their packets into one chunk each second.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,10 @@ use bytes::Bytes;
 use flotilla_media::engine::RecordedStream;
 use flotilla_model::State;
 use flotilla_model::id::{TrackSid, UnixMillis};
+use flotilla_model::operation::Stage;
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
-use flotilla_record::{AudioCodec, Recorder, Side};
+use flotilla_record::{AudioCodec, Recorder, Side, Source};
 use flotilla_signal::api::egress::recording::{BITRATE_BPS, Change, Content};
 use flotilla_signal::api::{ApiError, Code};
 use flotilla_signal::media::Target;
@@ -31,6 +32,8 @@ const OVERLAP: Duration = Duration::from_millis(800);
 const PACKETS_MAX: usize = 8192;
 /// Maximum size of the chunks that wait for the store: 35 minutes of audio.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
+/// The first part begins this long before its node has learnt of it, at most. The engine stores no older audio.
+const BACKDATING_MAX: Duration = Duration::from_secs(2);
 const VIDEO_CLOCK_RATE: u32 = 90_000;
 
 struct Capture<'a> {
@@ -46,6 +49,8 @@ struct Capture<'a> {
     chunks: mpsc::UnboundedSender<Queued>,
     queued_bytes: Arc<Semaphore>,
     channels: BTreeMap<TrackSid, bool>,
+    /// The tracks of the last selection's room. Only a newer one is recorded from its beginning.
+    announced: BTreeSet<TrackSid>,
     problem: Option<String>,
 }
 
@@ -85,10 +90,21 @@ impl<'a> Capture<'a> {
             (_, Some(AudioCodec::Pcmu | AudioCodec::Pcma)) => Recorder::mixing(BITRATE_BPS),
             _ => Recorder::copying(output.format),
         };
+        let wall = egress.node.group().time();
+        let age = match operation.stage {
+            Stage::Starting => wall
+                .0
+                .saturating_sub(operation.started_at_ns as u64 / 1_000_000),
+            _ => 0,
+        };
+        let age = Duration::from_millis(age).min(BACKDATING_MAX);
         Some(Self {
             egress,
             output,
-            origin: (Instant::now(), egress.node.group().time()),
+            origin: (
+                Instant::now() - age,
+                UnixMillis(wall.0 - age.as_millis() as u64),
+            ),
             recorder: Some(Box::new(recorder)),
             shard: shards.of_room(&operation.room).clone(),
             subscriptions: Subscriptions {
@@ -101,6 +117,7 @@ impl<'a> Capture<'a> {
             chunks,
             queued_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
             channels: operation.recording.as_ref()?.channels.clone(),
+            announced: BTreeSet::new(),
             problem: None,
         })
     }
@@ -182,15 +199,26 @@ impl<'a> Capture<'a> {
                     mime: mime.to_owned(),
                     clock_rate: codec.map_or(VIDEO_CLOCK_RATE, AudioCodec::clock_rate),
                     ssrc: rand::random(),
-                    since: Instant::now(),
+                    since: if self.announced.contains(&track.sid) {
+                        Instant::now()
+                    } else {
+                        self.origin.0
+                    },
                 });
             let side = is_right.map_or(
                 Side::Both,
                 |is_right| if is_right { Side::Right } else { Side::Left },
             );
-            inputs.push((stream.ssrc, codec.unwrap_or(AudioCodec::Opus), side));
+            inputs.push(Source {
+                ssrc: stream.ssrc,
+                codec: codec.unwrap_or(AudioCodec::Opus),
+                side,
+                is_muted: track.muted,
+            });
             self.subscriptions.streams.push(stream);
         }
+        let announced = room.tracks().filter(|(_, track)| track.announced);
+        self.announced = announced.map(|(_, track)| track.sid.clone()).collect();
         if let Some(recorder) = &mut self.recorder {
             recorder.set_streams(inputs);
         }

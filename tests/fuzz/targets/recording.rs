@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_record::{AudioCodec, ChunkName, Format, Joiner, Recorder, Side};
+use flotilla_record::{AudioCodec, ChunkName, Format, Joiner, Recorder, Side, Source};
 
 /// No payload may end the recording, or damage its file.
 pub(super) fn run(bytes: &[u8]) {
@@ -18,15 +18,16 @@ pub(super) fn run(bytes: &[u8]) {
     } else {
         AudioCodec::Opus
     };
-    recorder.set_streams([(
-        0,
+    recorder.set_streams([Source {
+        ssrc: 0,
         codec,
-        if choice % 2 == 0 {
+        side: if choice % 2 == 0 {
             Side::Both
         } else {
             Side::Left
         },
-    )]);
+        is_muted: false,
+    }]);
     let mut rest = payloads;
     let mut count = 0u16;
     while let [length, tail @ ..] = rest

@@ -117,11 +117,12 @@ async def speak(client, hertz, is_on=None, drift=0):
 
 
 @contextlib.asynccontextmanager
-async def lossy_uplink(node, loss, delays, upstream=None):
+async def lossy_uplink(node, loss, delays, upstream=None, held_until=lambda now: now):
     """Yields a node's URL behind a proxy, and a list that says for each RTP packet whether it was dropped.
 
     Not every kernel has netem. The proxy instead puts its own UDP port into the node's candidates.
-    `upstream` gets the proxy's socket for each address of the client."""
+    `upstream` gets the proxy's socket for each address of the client.
+    `held_until` maps the Unix time at which a packet is sent to the end of its stall."""
     loop, chance, dropped = asyncio.get_running_loop(), random.Random(1), []
     upstream = {} if upstream is None else upstream
     port, udp_port = free_port(), free_port(socket.SOCK_DGRAM)
@@ -141,7 +142,8 @@ async def lossy_uplink(node, loss, delays, upstream=None):
             dropped.append(chance.random() < loss)
             if dropped[-1]:
                 return
-        loop.call_later(chance.uniform(*delays), deliver, upstream[client], packet)
+        now = time.time()
+        loop.call_later(held_until(now) - now + chance.uniform(*delays), deliver, upstream[client], packet)
 
     def deliver(udp, packet):
         with contextlib.suppress(OSError):
@@ -181,10 +183,10 @@ class Audio:
         """Returns the total seconds of this tone."""
         return float(self.has(hertz, channel).sum() * WINDOW)
 
-    def beeps(self, hertz, channel):
-        """Returns the start and the end of each beep in seconds."""
+    def beeps(self, hertz, channel, pause=0.5):
+        """Returns the start and the end of each beep in seconds. A longer `pause` separates two beeps."""
         times = numpy.flatnonzero(self.has(hertz, channel)) * WINDOW
-        return [(one[0], one[-1] + WINDOW) for one in numpy.split(times, numpy.flatnonzero(numpy.diff(times) > 0.5) + 1) if len(one)]
+        return [(one[0], one[-1] + WINDOW) for one in numpy.split(times, numpy.flatnonzero(numpy.diff(times) > pause) + 1) if len(one)]
 
 
 def video_frames(path):

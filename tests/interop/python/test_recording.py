@@ -14,7 +14,7 @@ import pytest
 from backend import Receiver, join_token, restart, server_api
 from cluster import Cluster, free_port
 from livekit import api, rtc
-from media import KEY, Client, together, token, until, without_sdk_logs
+from media import KEY, SAMPLE_RATE, Client, together, token, until, without_sdk_logs
 from recordings import BUCKET, S3, S3_SECRET, Audio, lossy_uplink, play_in_chromium, speak, video_frames
 from test_audience import until_equal
 from test_go import program  # noqa: F401
@@ -229,6 +229,65 @@ def test_both_parts_in_a_folder_play_after_a_kill(room, tmp_path):
 
     with Cluster.running(settings={"recording": {"directory": str(tmp_path)}}, default_settings=True) as cluster:
         asyncio.run(scenario(cluster, cluster.room_on(3, room)))
+
+
+async def say_tones(client, count):
+    """Publishes `count` tones of 0.2 s, from the track's first sample on. Returns their frequencies and the task."""
+    source = rtc.AudioSource(SAMPLE_RATE, 1)
+    options = rtc.TrackPublishOptions(source=rtc.TrackSource.SOURCE_MICROPHONE, dtx=False, red=False)
+    await client.room.local_participant.publish_track(rtc.LocalAudioTrack.create_audio_track("tones", source), options)
+    pitches, at = [400 + 200 * (number % 12) for number in range(count)], numpy.arange(SAMPLE_RATE // 5) / SAMPLE_RATE
+
+    async def send():
+        for hertz in pitches:
+            wave = (10_000 * numpy.sin(2 * numpy.pi * hertz * at)).astype(numpy.int16)
+            await source.capture_frame(rtc.AudioFrame(wave.tobytes(), SAMPLE_RATE, 1, len(wave)))
+        await source.wait_for_playout()
+
+    return pitches, asyncio.create_task(send())
+
+
+def tones_in(path, pitches):
+    """Returns the frequency, start and length in seconds of each tone, in order."""
+    audio = Audio(path)
+    found = [(hertz, start, end - start) for hertz in set(pitches) for start, end in audio.beeps(hertz, LEFT, pause=0.012)]
+    return sorted((tone for tone in found if tone[2] > 0.02), key=lambda tone: tone[1])
+
+
+def stalls(length):
+    """Holds packets back for `length` seconds, four times. Their order stays."""
+    return lambda at: next((start + length + (at - start) / 1000 for start in (2, 6.25, 10.5, 14.75) if 0 <= at - start < length), at)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "delay", [stalls(1.5), stalls(3), lambda at: at + max(0, 2.5 - abs(at - 10) * 0.3)], ids=["stalls-1.5", "stalls-3", "queue"]
+)
+@pytest.mark.alone("bounds the times of recorded audio")
+def test_every_tone_is_in_the_mix_and_in_the_tracks_file_with_any_delay(single, room, delay):
+    url, begun = single.url(1), []
+
+    async def scenario():
+        held_until = lambda now: begun[0] + delay(now - begun[0]) if begun else now  # noqa: E731
+        async with server_api(url) as server, lossy_uplink(single.node(1), 0, (0, 0), held_until=held_until) as (proxy, _):
+            tracks = api.AutoTrackEgress(filepath="{room_name}/{track_id}")
+            await server.room.create_room(api.CreateRoomRequest(name=room, egress=api.RoomEgress(room=mix(room), tracks=tracks)))
+            async with together(Client(proxy, room, "caller")) as (caller,):
+                pitches, saying = await say_tones(caller, 96)
+                begun.append(time.time())
+                await saying
+                await asyncio.sleep(1)
+                listed = (await server.egress.list_egress(api.ListEgressRequest(room_name=room))).items
+                return pitches, [await Egress(url, info.egress_id).stop() for info in listed]
+
+    pitches, results = asyncio.run(scenario())
+    assert len(results) == 2
+    for info in results:
+        found = tones_in(info.file_results[0].location, pitches)
+        print(info.file_results[0].filename, len(found), "tones; the first lasts", round(found[0][2], 3))
+        assert [hertz for hertz, *_ in found] == pitches
+        assert [length for *_, length in found] == pytest.approx(96 * [0.2], abs=0.03)
+        assert found[-1][1] - found[1][1] == pytest.approx(94 * 0.2, abs=0.1)
 
 
 async def start_in_empty_room(cluster, request):

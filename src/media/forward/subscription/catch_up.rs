@@ -99,6 +99,17 @@ impl Subscription {
         Some(self.first_packet(stream, start)?.sequence)
     }
 
+    /// Starts a recorder's audio at the oldest packet that it may get. Returns whether the ring has one.
+    pub fn begin_with_stored_audio(&mut self, now: Instant, layer: u8, stream: &Stream) -> bool {
+        let start = stream.highest().and_then(|highest| {
+            // The rest of the ring is for the packets that arrive while the subscriber catches up.
+            let oldest = highest.saturating_sub(stream.ring.capacity() as u64 * 3 / 4);
+            (oldest..=highest).find(|one| self.first_packet(stream, *one).is_some())
+        });
+        self.accepts(stream.codec)
+            && start.is_some_and(|start| self.begin_catch_up(now, layer, stream, start))
+    }
+
     /// Starts the subscription at the cached key frame with sequence number `start`. Returns false
     /// if the ring lacks that packet.
     pub fn begin_catch_up(&mut self, now: Instant, layer: u8, stream: &Stream, start: u64) -> bool {

@@ -59,6 +59,14 @@ impl Track {
                 self.is_catching_up |=
                     start_from_cache(now, subscription, layers, flowing, age_max);
             }
+            if is_audio
+                && subscription.cold.is_recorder
+                && subscription.may_use_cache()
+                && let Some(layer) = layers.get(usize::from(subscription.target))
+            {
+                self.is_catching_up |=
+                    subscription.begin_with_stored_audio(now, subscription.target, &layer.stream);
+            }
             let current = layers.get(usize::from(subscription.layer()));
             let is_frozen = current.is_some_and(|layer| !layer.is_live);
             let is_upgrade =

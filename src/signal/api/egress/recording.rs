@@ -82,7 +82,11 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
         .find_track(room)
         .or(Err("its track has another codec"))?;
     let mut started = EgressInfo {
-        started_at: nanos(context.now),
+        // An automatic egress began with its room or track.
+        started_at: match info.started_at {
+            0 => nanos(context.now),
+            pending_since => pending_since,
+        },
         updated_at: nanos(context.now),
         source_type: proto::EgressSourceType::Sdk.into(),
         ..info.clone()

@@ -134,6 +134,30 @@ fn new_audio_subscriber_receives_rtp_within_40_ms_and_without_sequence_number_ga
 }
 
 #[test]
+fn only_a_recorder_gets_the_audio_since_its_start_when_it_subscribes_late() {
+    for publisher in [Publisher::audio(1, "TR_a"), Publisher::red(1, "TR_a")] {
+        let mut world = World::new(1, 25);
+        world.publish(0, publisher);
+        world.run_ms(400);
+        let start = world.now;
+        world.run_ms(600);
+        let now = world.now;
+        world.nodes[0].router.recorder_connected(now, PeerId(2));
+        for peer in [2, 3] {
+            let mut subscriber = Subscriber::new(peer, "TR_a", Kind::Audio, false);
+            subscriber.settings.not_before = Some(start.into());
+            world.subscribe(0, subscriber);
+        }
+        world.run_ms(1_000);
+        let [recorded, heard] = [2, 3].map(|peer| world.subscriber(peer).capture_times_ms());
+        assert_eq!([recorded[0], heard[0]], [401, 1001]);
+        assert!(recorded.ends_with(&heard));
+        assert_eq!(recorded.len() * 10, heard.len() * 16);
+        assert_eq!(world.subscriber(2).gaps(), 0);
+    }
+}
+
+#[test]
 fn subscription_created_before_the_track_is_published_receives_media() {
     let mut world = World::new(1, 26);
     let publisher = Publisher::single(1, "TR_v");
