@@ -103,6 +103,20 @@ pub struct AutoEgress {
     pub records_tracks: bool,
 }
 
+/// What the cluster needs to keep an automatic egress running.
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
+pub struct Automatic {
+    /// What it records.
+    #[cbor(n(0), tag(18))]
+    pub recorded: Recorded,
+    /// The interrupted egress that it continues.
+    #[cbor(n(1), tag(18))]
+    pub predecessor: Option<EntryId>,
+    /// How many egresses before it have each ended within a minute.
+    #[cbor(n(2), tag(18))]
+    pub failures: u8,
+}
+
 /// The last known state of an operation.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Operation {
@@ -139,6 +153,9 @@ pub struct Operation {
     /// Set while nodes, and no worker, produce this egress.
     #[cbor(n(10), tag(17))]
     pub recording: Option<Box<Recording>>,
+    /// Set for an automatic egress. The state machine keeps it through all changes.
+    #[cbor(n(11), tag(18))]
+    pub automatic: Option<Box<Automatic>>,
 }
 
 impl Operation {
@@ -157,6 +174,7 @@ impl Operation {
             info: Vec::new(),
             webhooks: BTreeSet::new(),
             recording: None,
+            automatic: None,
         }
     }
 
@@ -209,13 +227,21 @@ pub enum OperationCommand {
         #[cbor(n(0), tag(17), with = "adapter")] Arc<Operation>,
         #[cbor(n(1), tag(17))] Option<UnixMillis>,
     ),
+    /// Like [`Self::Replace`], for an automatic egress that stops recording although it should run. While its
+    /// source exists, the same entry creates its successor. So exactly one of them records.
+    #[cbor(n(2), tag(18))]
+    Interrupt(
+        #[cbor(n(0), tag(18), with = "adapter")] Arc<Operation>,
+        #[cbor(n(1), tag(18))] Option<UnixMillis>,
+    ),
 }
 
 impl OperationCommand {
     /// Returns the operation to store.
     #[must_use]
     pub fn operation(&self) -> &Operation {
-        let (Self::Report(operation) | Self::Replace(operation, _)) = self;
+        let (Self::Report(operation) | Self::Replace(operation, _) | Self::Interrupt(operation, _)) =
+            self;
         operation
     }
 }

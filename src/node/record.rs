@@ -91,7 +91,11 @@ impl Recordings {
             let state = self.runner.state();
             running.retain(|_, task| !task.is_finished());
             for egress in state.open_operations().values() {
-                if !running.contains_key(&egress.id) && self.is_responsible(&state, egress) {
+                // The next node that runs begins the successors of a stopping node's recordings.
+                if !running.contains_key(&egress.id)
+                    && self.is_responsible(&state, egress)
+                    && !(egress.stage == Stage::Starting && *self.is_stopping.borrow())
+                {
                     let span =
                         tracing::info_span!("recording", egress = %egress.id, room = %egress.room);
                     running.insert(
@@ -316,13 +320,26 @@ impl Egress {
                 Some(track) => Change::Track(track.ok_or_else(|| {
                     ApiError::new(Code::NotFound, format!("track {sid} not found"))
                 })?),
-                None => Change::End(capture::SOURCE_CLOSED),
+                None => Change::End(recording::SOURCE_CLOSED),
             };
             self.commit(change).await;
+        }
+        if self.active(&self.node.runner.state()).is_some() {
+            self.take_own_name(&plan).await;
         }
         let file = self.info().file_results.into_iter().next();
         file.map(|file| Output::new(self.clone(), plan, file.filename).map(Arc::new))
             .transpose()
+    }
+
+    /// Renames the file if it would replace another recording's. The state must be up to date.
+    async fn take_own_name(&self, plan: &Plan) {
+        let path = self.node.runner.decide(|context| {
+            recording::own_name(context, context.state.operation(&self.id)?, plan)
+        });
+        if let Some(path) = path {
+            self.commit(Change::Rename(path)).await;
+        }
     }
 
     /// Gives the recording to a node that is not full, and returns whether it is gone from here. Without

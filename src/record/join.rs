@@ -58,6 +58,8 @@ pub struct Joiner {
     part: Option<(u64, Box<dyn Demuxer>)>,
     /// The ticks by which gaps have shrunk.
     skipped: i64,
+    /// The ticks between the parts.
+    missing: i64,
     /// Number of chunks that could not be read.
     pub damaged: u32,
 }
@@ -79,6 +81,7 @@ impl Joiner {
             muxer: format.muxer(Some(duration)),
             part: None,
             skipped: 0,
+            missing: 0,
             damaged: 0,
         })
     }
@@ -91,6 +94,11 @@ impl Joiner {
     /// Returns the length of the file so far.
     pub fn duration(&self) -> Duration {
         self.format.duration(self.muxer.end())
+    }
+
+    /// Returns the time between the parts so far, which no node has recorded.
+    pub fn missing(&self) -> Duration {
+        self.format.duration(self.missing)
     }
 
     /// Returns the next bytes of the file. A damaged chunk is counted and left out.
@@ -116,6 +124,9 @@ impl Joiner {
         let gap = frames.first().map_or(0, |first| {
             offset.saturating_add(first.time) - self.muxer.end()
         });
+        if name.index == 0 {
+            self.missing += (gap - self.skipped).max(0);
+        }
         self.skipped = self.skipped.max(gap - ticks(GAP_MS_MAX));
         for frame in frames.into_iter().filter(|frame| frame.time < length) {
             self.muxer.write(Frame {

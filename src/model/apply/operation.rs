@@ -14,10 +14,13 @@ use crate::id::{EntryId, Region, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::map::{Map, changes};
 use crate::operation::{
-    AutoEgress, Operation, OperationCommand, OperationKind, Recorded, Stage, egress_id,
+    AutoEgress, Automatic, Operation, OperationCommand, OperationKind, Recorded, Stage, egress_id,
 };
 use crate::room::{Room, RoomSummary};
 use crate::webhook::{Notice, QueuedEvent};
+
+/// An egress that is interrupted sooner counts in [`Automatic::failures`].
+const STABLE_AFTER_MS: u64 = 60_000;
 
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub(super) struct Operations {
@@ -70,7 +73,10 @@ impl State {
         let known = self.operation(&given.id).cloned();
         let written_at = known.as_ref().map(|known| known.written_at);
         match (command, &known) {
-            (OperationCommand::Replace(_, expected), _) if *expected != written_at => {
+            (
+                OperationCommand::Replace(_, expected) | OperationCommand::Interrupt(_, expected),
+                _,
+            ) if *expected != written_at => {
                 return Err(Rejection::ConcurrentChange);
             }
             (OperationCommand::Report(_), Some(known))
@@ -106,6 +112,7 @@ impl State {
                 .take(limit::WEBHOOKS_MAX)
                 .cloned()
                 .collect(),
+            automatic: known.as_ref().and_then(|known| known.automatic.clone()),
             ..given.clone()
         });
         let is_repeated = known.is_some_and(|known| {
@@ -120,7 +127,10 @@ impl State {
         if !is_repeated && !operation.event().is_empty() {
             self.queue_operation(at, &operation);
         }
-        self.store_operation(operation);
+        self.store_operation(Arc::clone(&operation));
+        if matches!(command, OperationCommand::Interrupt(..)) {
+            self.record_again(at, &operation);
+        }
         Ok(done(Version(0)))
     }
 
@@ -293,15 +303,51 @@ impl State {
 
     /// Creates a pending egress, whose id derives from what it records.
     pub(super) fn record_once(&mut self, at: UnixMillis, room: &Room, recorded: Recorded) {
+        let bits = digest(&Stage::Pending(room.sid.clone(), recorded.clone()));
+        let automatic = Automatic {
+            recorded,
+            predecessor: None,
+            failures: 0,
+        };
+        self.add_pending(at, room, bits, automatic);
+    }
+
+    /// Creates the successor of an interrupted egress, unless its room or its track is gone.
+    fn record_again(&mut self, at: UnixMillis, interrupted: &Operation) -> Option<()> {
+        let former = interrupted.automatic.as_deref()?;
+        let started_at = UnixMillis(u64::try_from(interrupted.started_at_ns / 1_000_000).ok()?);
+        let room = self.rooms.get(&interrupted.room)?.clone();
+        let has_source = match &former.recorded {
+            Recorded::Room => true,
+            Recorded::Participant(_, sid) => room.participants.with_sid(sid).is_some(),
+            Recorded::Track(sid) => room.track(sid).is_some(),
+        };
+        let automatic = Automatic {
+            recorded: former.recorded.clone(),
+            predecessor: Some(interrupted.id.clone()),
+            failures: if at < started_at.after(STABLE_AFTER_MS) {
+                former.failures.saturating_add(1)
+            } else {
+                0
+            },
+        };
+        // A later room of this name has its own egress.
+        (has_source && room.created_at <= started_at)
+            .then(|| self.add_pending(at, &room, digest(&interrupted.id), automatic))
+    }
+
+    fn add_pending(&mut self, at: UnixMillis, room: &Room, bits: u64, automatic: Automatic) {
         let Some(region) = self.nodes.values().next().map(|node| node.region.clone()) else {
             return;
         };
-        let stage = Stage::Pending(room.sid.clone(), recorded);
-        let id = egress_id(&region, digest(&stage));
+        let stage = Stage::Pending(room.sid.clone(), automatic.recorded.clone());
+        let id = egress_id(&region, bits);
         if self.operation(&id).is_none() {
+            let automatic = self.all_read(18).then(|| Box::new(automatic));
             let egress = Operation::new(id, OperationKind::Egress, region, room.name.clone());
             self.store_operation(Arc::new(Operation {
                 stage,
+                automatic,
                 written_at: at,
                 webhooks: room.services.webhooks.clone(),
                 ..egress

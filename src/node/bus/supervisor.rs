@@ -9,7 +9,7 @@ use flotilla_model::command::Command;
 use flotilla_model::id::EntryId;
 use flotilla_model::map::{Map, changes};
 use flotilla_model::operation::{Operation, OperationCommand, OperationKind, Stage};
-use flotilla_signal::api::{Code, egress, worker};
+use flotilla_signal::api::{egress, worker};
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -18,8 +18,6 @@ use tracing::warn;
 use super::Runner;
 use crate::proposal::leads;
 
-/// How often an automatic egress is offered before it fails. That takes about 8 s.
-const ATTEMPTS: u32 = 3;
 /// Interval at which a node with a pending egress checks whether it has become the leader.
 const LEADER_INTERVAL: Duration = Duration::from_millis(250);
 /// Time in which a grant of a previous leader or attempt reaches its worker.
@@ -59,6 +57,7 @@ impl Runner {
             || leads(&self.remote().group) && self.state().regions.supervises(&pending);
         let mut attempts = 0;
         while self.state().operation(&pending.id) == Some(&pending) {
+            sleep(self.decide(|context| egress::pending_delay(context, &pending, attempts))).await;
             if std::mem::replace(&mut may_be_granted, true) && is_responsible() {
                 sleep(SETTLE_TIME).await;
                 if self
@@ -79,18 +78,9 @@ impl Runner {
             if let Err(error) = self
                 .run_own(|context| egress::start_pending(context, &pending))
                 .await
-                && (attempts >= ATTEMPTS
-                    || !matches!(
-                        error.code,
-                        Code::Unavailable
-                            | Code::ResourceExhausted
-                            | Code::DeadlineExceeded
-                            | Code::AlreadyExists
-                    ))
-                && self
-                    .propose(self.decide(|context| egress::fail_pending(context, &pending, &error)))
-                    .await
-                    .is_ok()
+                && let Some(failure) =
+                    self.decide(|context| egress::fail_pending(context, &pending, &error, attempts))
+                && self.propose(failure).await.is_ok()
             {
                 // A worker's text may quote the request.
                 warn!(egress = %pending.id, room = %pending.room, code = ?error.code, "an automatic egress has failed; ListEgress has the reason");

@@ -12,7 +12,7 @@ use flotilla_model::operation::Stage;
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 use flotilla_record::{AudioCodec, Recorder, Side, Source};
-use flotilla_signal::api::egress::recording::{BITRATE_BPS, Change, Content};
+use flotilla_signal::api::egress::recording::{BITRATE_BPS, Change, Content, Course, course};
 use flotilla_signal::api::{ApiError, Code};
 use flotilla_signal::media::Target;
 use tokio::sync::{Semaphore, mpsc};
@@ -23,8 +23,6 @@ use super::{Egress, internal};
 use crate::shard::recorders::Subscriptions;
 use crate::shard::{ShardCommand, ShardHandle};
 
-/// LiveKit's end reason for a room or track that is gone.
-pub(super) const SOURCE_CLOSED: &str = "Source closed";
 const CHUNK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node continues after its recorder has moved, so that the parts overlap. Relays last a second.
 const OVERLAP: Duration = Duration::from_millis(800);
@@ -133,28 +131,23 @@ impl<'a> Capture<'a> {
         let mut next_chunk = Instant::now() + CHUNK_INTERVAL;
         loop {
             let state = egress.node.runner.state();
-            let Some(active) = egress.active(&state) else {
-                if egress.own(&state).is_none() {
+            let recording = (&egress.id, &self.output.plan.content);
+            let is_stopping = *egress.is_stopping.borrow();
+            match course(
+                &state,
+                egress.node.runner.config.node,
+                recording,
+                is_stopping,
+            ) {
+                Course::Record(room, me) => self.select(room, me)?,
+                Course::Moved => {
                     self.advance(false).await?;
                     tokio::time::sleep(OVERLAP).await;
+                    return Ok(None);
                 }
-                return Ok(None);
-            };
-            if state.is_stopped(active) {
-                return Ok(Some(flotilla_signal::api::egress::recording::STOPPED));
+                Course::Ended => return Ok(None),
+                Course::End(reason) => return Ok(Some(reason)),
             }
-            let has_source = |room: &&Arc<Room>| !matches!(&self.output.plan.content, Content::Track(sid) if room.track(sid).is_none());
-            let Some((room, me)) = state
-                .recorded_room(active)
-                .filter(has_source)
-                .zip(state.recorder(active))
-            else {
-                return Ok(Some(SOURCE_CLOSED));
-            };
-            if *egress.is_stopping.borrow() {
-                return Ok(Some("Node stopped"));
-            }
-            self.select(room, me)?;
             self.subscribe().await;
             let seen = version(&state);
             drop(state);

@@ -312,6 +312,7 @@ impl Output {
                 return Ok(String::new());
             }
             if !self.is_joined() {
+                self.egress.take_own_name(&self.plan).await;
                 // If the beginning is gone, the file exists already, as after the restore of a backup.
                 let info = self.egress.info();
                 let is_later = info
@@ -319,16 +320,11 @@ impl Output {
                     .first()
                     .zip(names.first())
                     .is_some_and(|(file, name)| name.start_ms as i64 > file.started_at / 1_000_000);
-                self.join(
-                    bucket,
-                    &if is_later {
-                        recording::next_part(&info)
-                    } else {
-                        self.filename.clone()
-                    },
-                    &names,
-                )
-                .await?;
+                let filename = match info.file_results.first() {
+                    Some(first) if !is_later => first.filename.clone(),
+                    _ => recording::next_part(&info),
+                };
+                self.join(bucket, &filename, &names).await?;
             }
             if let Err(error) = bucket.delete_chunks(names).await {
                 self.egress
@@ -381,6 +377,7 @@ impl Output {
             upload.write(&bytes.map_err(internal)?).await?;
         }
         upload.write(&joiner.finish().map_err(internal)?).await?;
+        self.egress.report(Change::Gap(joiner.missing()));
         if joiner.damaged > 0 {
             self.egress.report(Change::Warn(format!(
                 "the file lacks {} temporary objects that were damaged",

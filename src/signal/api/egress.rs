@@ -28,7 +28,7 @@ mod automatic;
 pub mod recording;
 pub(super) mod redact;
 
-pub use automatic::{fail_pending, start_pending};
+pub use automatic::{fail_pending, pending_delay, start_pending};
 
 pub(super) const SERVICE: Service = Service {
     name: "Egress",

@@ -11,6 +11,7 @@ use livekit_protocol as proto;
 use proptest::prelude::*;
 use prost::Message as _;
 
+mod recordings;
 mod workers;
 
 fn admin() -> Claims {

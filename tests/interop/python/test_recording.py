@@ -223,6 +223,7 @@ def test_both_parts_in_a_folder_play_after_a_kill(room, tmp_path):
         for path, node in zip(paths, (3, successor)):
             assert Audio(path).heard(LOW) > 0.3
             assert f"{path.name} is on node {node}" in info.details
+        assert "gap: " in info.details
         gap = egress.stopped_at - egress.started_at - sum(Audio(path).heard(LOW) for path in paths)
         print(f"{gap:.2f} s are missing")
         assert gap <= GAP_MAX
@@ -288,6 +289,52 @@ def test_every_tone_is_in_the_mix_and_in_the_tracks_file_with_any_delay(single, 
         assert [hertz for hertz, *_ in found] == pitches
         assert [length for *_, length in found] == pytest.approx(96 * [0.2], abs=0.03)
         assert found[-1][1] - found[1][1] == pytest.approx(94 * 0.2, abs=0.1)
+
+
+@pytest.mark.long
+@pytest.mark.alone("bounds the gap in a recording")
+def test_automatic_egress_continues_after_a_single_nodes_restart(room, tmp_path):
+    async def scenario(cluster):
+        url = cluster.url(1)
+
+        async def egresses():
+            async with server_api(url) as server:
+                return (await server.egress.list_egress(api.ListEgressRequest(room_name=room))).items
+
+        async def count():
+            return len(await egresses())
+
+        async with server_api(url) as server:
+            await server.room.create_room(api.CreateRoomRequest(name=room, egress=api.RoomEgress(room=mix(room))))
+        async with together(Client(url, room, "caller")) as (caller,):
+            await speak(caller, LOW)
+            await asyncio.sleep(3)
+            await asyncio.to_thread(cluster.node(1).stop)
+            await restart(cluster, 1)
+            await until_equal(count, 2, "the number of egresses")
+            successor = Egress(url, (await egresses())[1].egress_id)
+            await successor.reaches(Status.EGRESS_ACTIVE)
+            await asyncio.sleep(2)
+            await successor.stop()
+            await asyncio.sleep(3)
+            return await egresses()
+
+    with recording_cluster(1, directory=str(tmp_path)) as cluster:
+        first, second = asyncio.run(scenario(cluster))
+    assert f"gap: this egress continues {first.egress_id}" in second.details
+    assert [info.file_results[0].filename for info in (first, second)] == [f"{room}/call.ogg", f"{room}/call-{second.egress_id}.ogg"]
+    assert all(Audio(info.file_results[0].location).heard(LOW) > 1.5 for info in (first, second))
+
+
+@pytest.mark.long
+def test_two_open_recordings_never_share_a_file(single, room):
+    async def scenario():
+        async with recorded_tone(single.url(1), room) as first:
+            second = await Egress.active(single.url(1), mix(room))
+            return [(await egress.stop()).file_results[0].filename for egress in (first, second)], second.id
+
+    names, second = asyncio.run(scenario())
+    assert names == [f"{room}/call.ogg", f"{room}/call-{second}.ogg"]
 
 
 async def start_in_empty_room(cluster, request):

@@ -2,17 +2,40 @@
 //!
 //! The state machine creates the pending [`Operation`], and the region's leader calls these functions.
 
+use std::time::Duration;
+
 use flotilla_model::command::Command;
 use flotilla_model::operation::{Operation, OperationCommand, Recorded, Stage};
 use livekit_protocol as proto;
 use proto::egress_info::Request;
 
-use super::{failed, launch, record};
+use super::{failed, launch, record, recording};
 use crate::api::step::{Context, Steps};
 use crate::api::{ApiError, Code};
 use crate::convert::nanos;
 
-/// Offers a pending egress to the workers once.
+/// How often an automatic egress is offered before it fails. That takes about 8 s.
+const ATTEMPTS: u32 = 3;
+/// The wait after one interruption. It doubles with each further one, up to a minute.
+const BACKOFF: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// Returns how long a pending egress waits before it is offered again, after these failed `attempts`.
+#[must_use]
+pub fn pending_delay(context: Context<'_>, pending: &Operation, attempts: u32) -> Duration {
+    let failures = pending.automatic.as_ref().map_or(0, |one| one.failures);
+    let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |doublings| {
+        BACKOFF_MAX.min(BACKOFF * (1 << doublings.min(8)))
+    });
+    let waited = Duration::from_millis(context.now.0.saturating_sub(pending.written_at.0));
+    if attempts < ATTEMPTS {
+        backoff.saturating_sub(waited)
+    } else {
+        2 * BACKOFF
+    }
+}
+
+/// Offers a pending egress to the nodes and the workers once.
 ///
 /// # Errors
 /// Returns `not_found` if its room has closed.
@@ -25,13 +48,36 @@ pub fn start_pending(context: Context<'_>, pending: &Operation) -> Steps<proto::
 }
 
 /// Returns the command that ends a pending egress with `error`, unless a worker has reported it meanwhile.
+/// Returns `None` if it should be offered again after these failed `attempts`.
+///
+/// If it only lacks a free node, its failure is reported once. Its successor then waits for one.
 #[must_use]
-pub fn fail_pending(context: Context<'_>, pending: &Operation, error: &ApiError) -> Command {
-    let info = failed(
-        describe(pending, request(context, pending).ok()),
-        error,
-        context.now,
-    );
+pub fn fail_pending(
+    context: Context<'_>,
+    pending: &Operation,
+    error: &ApiError,
+    attempts: u32,
+) -> Option<Command> {
+    use Code::{AlreadyExists, DeadlineExceeded, ResourceExhausted, Unavailable};
+    let info = describe(pending, request(context, pending).ok());
+    let may_pass = [
+        AlreadyExists,
+        DeadlineExceeded,
+        ResourceExhausted,
+        Unavailable,
+    ]
+    .contains(&error.code);
+    let lacks_node = may_pass
+        && match recording::start(context, &info) {
+            Ok(_) => error.code == Unavailable,
+            Err(refusal) => refusal == recording::NO_FREE_NODE,
+        };
+    let automatic = pending.automatic.as_ref();
+    let is_successor = automatic.is_some_and(|one| one.predecessor.is_some());
+    if may_pass && attempts < ATTEMPTS || lacks_node && is_successor {
+        return None;
+    }
+    let info = failed(info, error, context.now);
     let mut failure = Operation {
         stage: Stage::Abandoned,
         ..record(context, &info)
@@ -40,10 +86,15 @@ pub fn fail_pending(context: Context<'_>, pending: &Operation, error: &ApiError)
     if flotilla_model::limit::check_webhooks(&failure.webhooks).is_err() {
         failure.webhooks.clear();
     }
-    Command::Operation(OperationCommand::Replace(
+    let end = if lacks_node && automatic.is_some() {
+        OperationCommand::Interrupt
+    } else {
+        OperationCommand::Replace
+    };
+    Some(Command::Operation(end(
         failure.into(),
         Some(pending.written_at),
-    ))
+    )))
 }
 
 fn describe(pending: &Operation, request: Option<Request>) -> proto::EgressInfo {

@@ -25,9 +25,11 @@ use crate::api::{ApiError, Code};
 use crate::convert::nanos;
 use crate::session::CommitError;
 
+mod course;
 mod names;
 mod plan;
 
+pub use course::{Course, SOURCE_CLOSED, course, own_name};
 pub use names::{check_path, next_part, sibling, with_suffix};
 pub(super) use plan::ABILITIES;
 use plan::Refusal;
@@ -37,6 +39,10 @@ pub use plan::{
 
 /// LiveKit's end reason for `StopEgress`.
 pub const STOPPED: &str = "StopEgress API";
+/// Why a request that nodes can record gets none.
+pub(super) const NO_FREE_NODE: Refusal = "all have reached `recording.max_per_node`";
+/// A shorter time between two parts is not reported as missing, in nanoseconds.
+const GAP_MIN_NS: i64 = 100_000_000;
 /// Maximum number of tracks in a mix. Muted ones give way first.
 const TRACKS_MAX: usize = 128;
 
@@ -51,6 +57,10 @@ pub enum Change {
     Channels(BTreeMap<TrackSid, bool>),
     /// A file has begun, or is complete and has a size. A previous node may report this too.
     File(FileInfo),
+    /// The first file gets this path. See [`own_name`].
+    Rename(String),
+    /// The joined file lacks this much time between its parts.
+    Gap(std::time::Duration),
     /// A problem with which the recording continues.
     Warn(String),
     /// That problem is over.
@@ -99,7 +109,7 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
         .state
         .free_recording_nodes(&egress, config.max_per_node)
         .first()
-        .ok_or("all have reached `recording.max_per_node`")?;
+        .ok_or(NO_FREE_NODE)?;
     egress.recording = Some(Box::new(Recording {
         node,
         request: context.config.cipher.seal(info),
@@ -175,7 +185,19 @@ pub fn apply(context: Context<'_>, egress: &Operation, change: &Change) -> Optio
     {
         return None;
     }
-    Some(replace(egress, changed(context, egress, change)?))
+    let new = changed(context, egress, change)?;
+    let is_interrupted = egress.automatic.is_some()
+        && egress.stage < Stage::Ending
+        && course::is_interruption(change)
+        && !context.state.is_stopped(egress);
+    Some(if is_interrupted {
+        Command::Operation(OperationCommand::Interrupt(
+            new.into(),
+            Some(egress.written_at),
+        ))
+    } else {
+        replace(egress, new)
+    })
 }
 
 /// Returns the commands that end the recordings in a backup's `state`. Each may have been stopped since.
@@ -222,6 +244,8 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
                 recording.file_nodes.push(context.config.node);
             }
         }
+        Change::Rename(path) => info.file_results.first_mut()?.filename.clone_from(path),
+        Change::Gap(missing) => note_gap(&mut info, missing.as_nanos() as i64),
         Change::Warn(text) if info.error_code == 0 => info.error.clone_from(text),
         Change::Clear(text) if info.error_code == 0 && info.error == *text => info.error.clear(),
         Change::End(reason) => end(&mut info, reason),
@@ -236,6 +260,7 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
                 manifest_location: manifest.clone(),
                 ..finished(info, context.now)
             };
+            note_missing_media(&mut info, egress);
             for (file, node) in info.file_results.iter().zip(&recording.file_nodes) {
                 info.details += &format!("; {} is on node {node}", file.filename);
             }
@@ -249,6 +274,32 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
     }
     new.recording = new.stage.is_open().then_some(recording);
     (new != *egress).then_some(new)
+}
+
+fn note_gap(info: &mut EgressInfo, nanos: i64) {
+    let text = format!(
+        "; gap: {:.1} s are missing between the parts",
+        nanos as f64 / 1e9
+    );
+    if nanos >= GAP_MIN_NS && !info.details.contains(&text) {
+        info.details += &text;
+    }
+}
+
+/// Notes the gaps between the files of a finished egress, and before them.
+fn note_missing_media(info: &mut EgressInfo, egress: &Operation) {
+    let files = &info.file_results;
+    let between = (files.iter().zip(files.iter().skip(1)))
+        .filter(|(file, _)| file.size > 0)
+        .map(|(file, next)| (next.started_at - file.ended_at).max(0));
+    let nanos = between.sum();
+    note_gap(info, nanos);
+    for file in info.file_results.iter().filter(|file| file.size == 0) {
+        info.details += &format!("; gap: {} lacks its end", file.filename);
+    }
+    if let Some(id) = (egress.automatic.as_ref()).and_then(|one| one.predecessor.as_ref()) {
+        info.details += &format!("; gap: this egress continues {id}, which was interrupted");
+    }
 }
 
 /// Stores a file's result, and returns whether that file has just begun.
@@ -363,7 +414,7 @@ pub fn enter(
             create: None,
             name: String::new(),
             metadata: String::new(),
-            attributes: BTreeMap::new(),
+            attributes: course::attributes(egress),
             kind_details: Vec::new(),
             client: Default::default(),
             setup: None,

@@ -70,6 +70,15 @@ macro_rules! plan {
 }
 
 impl Plan {
+    /// Identifies the bucket or container. `None` means `recording.directory`.
+    pub(super) fn bucket(&self) -> Option<[&str; 3]> {
+        Some(match self.store.as_ref()? {
+            Store::S3(store) => ["s3", &store.endpoint, &store.bucket],
+            Store::Gcs(store) => ["gcs", "", &store.bucket],
+            Store::Azure(store) => ["azure", &store.account_name, &store.container_name],
+        })
+    }
+
     pub(super) fn of(request: Option<Request>) -> Result<Self, Refusal> {
         let plan = match request {
             Some(Request::RoomComposite(request)) => Self::of_composite(request)?,
