@@ -99,18 +99,28 @@ struct RecordingSection {
     workers_only: bool,
     directory: Option<std::path::PathBuf>,
     max_per_node: Option<usize>,
+    min_free_mb: Option<u64>,
+    max_file_mb: Option<std::num::NonZeroU64>,
+    max_duration: Option<crate::value::Period>,
+    refuse_unrecordable_tracks: bool,
     store_timeout: Option<crate::value::Period>,
 }
 
 impl RecordingSection {
     fn resolve(self) -> Result<RecordingConfig, ConfigError> {
         let defaults = RecordingConfig::default();
+        let bytes = |mb: u64| mb.saturating_mul(1_000_000);
         let directory = self.directory.map(std::path::absolute).transpose();
         Ok(RecordingConfig {
             workers_only: self.workers_only,
             directory: directory
                 .map_err(|why| ConfigError::value("recording.directory", why.to_string()))?,
             max_per_node: self.max_per_node.unwrap_or(defaults.max_per_node),
+            min_free_bytes: self.min_free_mb.map(bytes),
+            max_file_bytes: (self.max_file_mb)
+                .map_or(defaults.max_file_bytes, |mb| bytes(mb.get())),
+            max_duration: (self.max_duration.map(|period| period.0)).filter(|time| !time.is_zero()),
+            refuses_unrecordable_tracks: self.refuse_unrecordable_tracks,
             store_timeout: self
                 .store_timeout
                 .map_or(defaults.store_timeout, |period| period.0),

@@ -101,6 +101,9 @@ pub struct AutoEgress {
     /// Whether each track gets an egress.
     #[cbor(n(4), tag(17))]
     pub records_tracks: bool,
+    /// Keeps participants from guessing the ids of its egresses. The state machine sets it.
+    #[cbor(n(5), tag(18))]
+    pub salt: Option<u64>,
 }
 
 /// What the cluster needs to keep an automatic egress running.

@@ -352,7 +352,13 @@ impl Participant {
     /// Whether the participant records the room, according to its kind or its permission.
     #[must_use]
     pub const fn is_recorder(&self) -> bool {
-        self.kind == KIND_EGRESS || self.permission.recorder
+        is_recorder(self.kind, &self.permission)
+    }
+
+    /// Returns the identity of its token. A publish-only connection shares that with its owner.
+    #[must_use]
+    pub fn token_identity(&self) -> &Identity {
+        self.owner.as_ref().unwrap_or(&self.identity)
     }
 
     /// Whether the participant counts toward `max_participants` and keeps its room open.
@@ -360,6 +366,10 @@ impl Participant {
     pub fn needs_seat(&self) -> bool {
         needs_seat(self.kind, &self.permission)
     }
+}
+
+pub(crate) const fn is_recorder(kind: i32, permission: &Permission) -> bool {
+    kind == KIND_EGRESS || permission.recorder
 }
 
 /// Whether a participant of this kind counts toward `max_participants`: agents, egress and

@@ -18,6 +18,9 @@ use crate::routing::weight;
 use crate::sealed::Sealed;
 use crate::track::Source;
 
+/// How many copied tracks count as one mix. Only a mix decodes and encodes.
+pub const MIX_COST: usize = 8;
+
 /// What another node needs to continue a recording.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Recording {
@@ -39,6 +42,20 @@ pub struct Recording {
     /// The node that has each local file.
     #[cbor(n(5), tag(17))]
     pub file_nodes: Vec<NodeId>,
+    /// The nodes that have passed it on. Only a node itself knows whether its disk is full.
+    #[cbor(n(6), tag(18))]
+    pub full_nodes: Option<Vec<NodeId>>,
+}
+
+impl Recording {
+    /// Returns what it takes of a node: 1 if it copies frames, and otherwise [`MIX_COST`].
+    #[must_use]
+    pub fn cost(&self) -> usize {
+        match &self.track {
+            Some(track) if !track.mime.starts_with("audio/pcm") => 1,
+            _ => MIX_COST,
+        }
+    }
 }
 
 /// The details of a track that name its file and appear in its manifest.
@@ -109,16 +126,24 @@ impl State {
         })
     }
 
-    /// Returns the serving nodes with fewer than `limit` recordings besides `egress`. The one with most of its room's participants is first.
+    /// Returns the recordings besides `egress` that take media.
+    pub fn other_recordings(&self, egress: &Operation) -> Vec<Arc<Operation>> {
+        let open = self.open_operations();
+        let others = open.values().filter(|other| {
+            other.id != egress.id && other.stage < Stage::Ending && other.recording.is_some()
+        });
+        others.cloned().collect()
+    }
+
+    /// Returns the serving nodes that stay within `limit` mixes with `egress`. The one with most of its room's participants is first.
     pub fn free_recording_nodes(&self, egress: &Operation, limit: usize) -> Vec<NodeId> {
-        let mut counts = BTreeMap::<NodeId, usize>::new();
-        for other in self
-            .open_operations()
-            .values()
-            .filter(|other| other.id != egress.id && other.stage < Stage::Ending)
-        {
+        let Some(own) = &egress.recording else {
+            return Vec::new();
+        };
+        let mut costs = BTreeMap::<NodeId, usize>::new();
+        for other in self.other_recordings(egress) {
             if let Some(recording) = &other.recording {
-                *counts.entry(recording.node).or_default() += 1;
+                *costs.entry(recording.node).or_default() += recording.cost();
             }
         }
         let serving = self
@@ -127,7 +152,8 @@ impl State {
             .filter(|node| node.state == NodeState::Serving)
             .map(|node| node.id);
         let mut free: Vec<_> = serving
-            .filter(|id| counts.get(id).copied().unwrap_or(0) < limit)
+            .filter(|id| !own.full_nodes.iter().flatten().any(|full| full == id))
+            .filter(|id| costs.get(id).unwrap_or(&0) + own.cost() <= limit.saturating_mul(MIX_COST))
             .collect();
         let room = self.rooms.get(&egress.room);
         free.sort_by_key(|id| {

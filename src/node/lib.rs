@@ -16,6 +16,7 @@ pub mod clock;
 mod connector;
 pub mod control;
 pub mod data_dir;
+mod disk;
 pub mod executor;
 pub mod hub;
 pub mod inbox;

@@ -7,6 +7,7 @@
 //! Each arrow is a queue, so a slow store or a missing quorum delays no media. See `docs/adr/2026-12-31-recording.md`.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,8 +16,9 @@ use flotilla_model::command::Command;
 use flotilla_model::id::EntryId;
 use flotilla_model::operation::{Operation, Stage};
 use flotilla_model::participant::LeaveReason;
+use flotilla_model::recording::MIX_COST;
 use flotilla_raft::{Group, ProposeError};
-use flotilla_signal::api::egress::recording::{self, Change, Content, EgressInfo, Plan};
+use flotilla_signal::api::egress::recording::{self, Change, Content, EgressInfo, Plan, Progress};
 use flotilla_signal::api::{ApiError, Code};
 use flotilla_signal::id_source::IdSource;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -41,6 +43,8 @@ use output::Output;
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How long a track egress waits for its track, as in LiveKit.
 const TRACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval of the metric of the disk.
+const DISK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a stopping node waits for its files.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,7 +54,7 @@ pub(crate) struct Recordings {
     shards: Weak<Shards>,
     http: http::Client,
     metrics: Arc<Metrics>,
-    /// One permit for each recording that takes media.
+    /// Each recording that takes media holds as many permits as it costs.
     capacity: Semaphore,
     /// One permit for each core, for codecs and containers.
     cores: Semaphore,
@@ -72,6 +76,7 @@ impl Recordings {
                     .config
                     .recording
                     .max_per_node
+                    .saturating_mul(MIX_COST)
                     .min(Semaphore::MAX_PERMITS),
             ),
             cores: Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)),
@@ -86,6 +91,9 @@ impl Recordings {
     /// Starts a task for each of this node's recordings, until it is dropped.
     pub(crate) async fn run(self: Arc<Self>) -> anyhow::Result<()> {
         let mut tasks = JoinSet::new();
+        if let Some(folder) = &self.runner.config.recording.directory {
+            tasks.spawn(self.clone().watch_disk(folder.clone()));
+        }
         let mut running = HashMap::<EntryId, tokio::task::AbortHandle>::new();
         loop {
             let state = self.runner.state();
@@ -112,6 +120,27 @@ impl Recordings {
                 Some(_) = tasks.join_next() => {}
             }
         }
+    }
+
+    async fn watch_disk(self: Arc<Self>, folder: PathBuf) -> Option<()> {
+        loop {
+            if let Some(spare) = self.spare_bytes(folder.clone()).await {
+                let gauge = self
+                    .metrics
+                    .services
+                    .recording_disk
+                    .with_label_values(&["spare"]);
+                gauge.set(spare as i64);
+            }
+            sleep(DISK_INTERVAL).await;
+        }
+    }
+
+    /// Returns how much recordings may still write to the disk that has `path`, or would have it.
+    async fn spare_bytes(&self, path: PathBuf) -> Option<u64> {
+        let read = move || crate::disk::space(path.ancestors().find(|path| path.exists())?);
+        let disk = tokio::task::spawn_blocking(read).await.ok()??;
+        Some(disk.spare_bytes(&self.runner.config.recording))
     }
 
     /// Ends the recordings that no other node has taken, and waits until all parts are stored.
@@ -235,6 +264,12 @@ impl Egress {
             .filter(|egress| egress.stage < Stage::Ending)
     }
 
+    /// Returns the recording's cost, while it takes media on this node.
+    fn cost(&self) -> Option<u32> {
+        let state = self.node.runner.state();
+        Some(self.active(&state)?.recording.as_ref()?.cost() as u32)
+    }
+
     fn info(&self) -> EgressInfo {
         self.node
             .runner
@@ -261,16 +296,24 @@ impl Egress {
         };
         let mut writer = None;
         if let Some(output) = &output
-            && self.active(&runner.state()).is_some()
+            && let Some(cost) = self.cost()
         {
-            let permit = self.node.capacity.try_acquire();
-            if permit.is_err() && self.pass_on().await == Some(true) {
+            let permit = self.node.capacity.try_acquire_many(cost);
+            let unused = Progress {
+                spare_bytes: output.measure_disk().await,
+                ..Progress::default()
+            };
+            let space = unused.check(&runner.config.recording);
+            // Nodes of 0.1.0 do not note who has passed it on, so full disks would pass it in a circle.
+            let is_full = permit.is_err() || space.is_err() && runner.state().all_read(18);
+            if is_full && self.pass_on().await == Some(true) {
                 return None;
             }
-            if self
-                .check(self.enter(runner.config.node).await)
-                .await
-                .is_some()
+            if self.check(space).await.is_some()
+                && self
+                    .check(self.enter(runner.config.node).await)
+                    .await
+                    .is_some()
             {
                 let (chunks, queue) = mpsc::unbounded_channel();
                 writer = Some(tokio::spawn(
@@ -353,7 +396,7 @@ impl Egress {
             .iter()
             .find(|node| **node != config.node)?;
         info!(node = %other, "this node is full, and passes the recording on");
-        self.commit(Change::Node(other)).await;
+        self.commit(Change::PassOn(other)).await;
         self.enter(other).await.ok()?;
         Some(self.own(&self.node.runner.state()).is_none())
     }

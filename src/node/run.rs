@@ -198,6 +198,7 @@ impl Node {
         tokio::spawn(admin::serve_while_starting(
             admission.grpc("admin", starting::duplicate(&ports.admin)?),
             api::admin_access(&start.config)?,
+            start.metrics.services.admin_refused.clone(),
             start.activity.subscribe(),
             stopped.map(drop),
         ));

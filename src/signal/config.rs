@@ -149,8 +149,16 @@ pub struct RecordingConfig {
     pub workers_only: bool,
     /// The absolute path of the folder for requests without a store.
     pub directory: Option<std::path::PathBuf>,
-    /// Number of recordings with which a node is full.
+    /// Number of mixes with which a node is full.
     pub max_per_node: usize,
+    /// The bytes that recordings leave free on their disk. `None` chooses them by its size.
+    pub min_free_bytes: Option<u64>,
+    /// The size at which a recording ends, in bytes that one node has written.
+    pub max_file_bytes: u64,
+    /// The age at which a recording ends.
+    pub max_duration: Option<Duration>,
+    /// Whether a recorded room refuses tracks that its recording would leave out.
+    pub refuses_unrecordable_tracks: bool,
     /// How long a node repeats a failed request to a store.
     pub store_timeout: Duration,
 }
@@ -161,6 +169,11 @@ impl Default for RecordingConfig {
             workers_only: false,
             directory: None,
             max_per_node: 50,
+            min_free_bytes: None,
+            // An upload to S3 has at most 10,000 parts, which hold 52 GB.
+            max_file_bytes: 40_000_000_000,
+            max_duration: None,
+            refuses_unrecordable_tracks: false,
             store_timeout: Duration::from_secs(1800),
         }
     }

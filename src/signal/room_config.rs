@@ -101,10 +101,18 @@ impl RoomTemplate {
     #[must_use]
     pub fn into_setup(self, config: &SessionConfig) -> RoomSetup {
         let egress = self.egress.map(|EgressTemplate(egress)| {
-if egress == Box::default() {
-tracing::warn!("a room's `egress` has none of `room`, `participant` and `tracks`, so nothing is recorded; see docs/workers.md");
-}
-Arc::new(AutoEgress { reseals: 0, sealed: config.cipher.seal(&egress), records_room: egress.room.is_some(), records_participants: egress.participant.is_some(), records_tracks: egress.tracks.is_some() }) });
+            if egress == Box::default() {
+                tracing::warn!("a room's `egress` has no `room`, `participant` or `tracks`; see docs/workers.md");
+            }
+            Arc::new(AutoEgress {
+                reseals: 0,
+                sealed: config.cipher.seal(&egress),
+                records_room: egress.room.is_some(),
+                records_participants: egress.participant.is_some(),
+                records_tracks: egress.tracks.is_some(),
+                salt: None,
+            })
+        });
         RoomSetup {
             egress,
             ..self.setup

@@ -97,7 +97,31 @@ pub(super) const KEYS: &[Key] = &[
         "recording.max_per_node",
         "number",
         "50",
-        "A node with this many recordings passes further ones to another node, or to a worker. Set it alike on all nodes.",
+        "A node with this many mixes passes further recordings to another node, or to a worker. Eight copied tracks count as one mix. Set it alike on all nodes.",
+    ),
+    node(
+        "recording.min_free_mb",
+        "number",
+        "a tenth of the disk, from 134 to 2147",
+        "The megabytes that recordings leave free on the disk of `directory`.",
+    ),
+    node(
+        "recording.max_file_mb",
+        "number",
+        "40000",
+        "A recording ends with `EGRESS_LIMIT_REACHED` when one node has written this many megabytes of it.",
+    ),
+    node(
+        "recording.max_duration",
+        "duration",
+        "none",
+        "A recording ends with `EGRESS_LIMIT_REACHED` after this time.",
+    ),
+    node(
+        "recording.refuse_unrecordable_tracks",
+        "true or false",
+        "false",
+        "A recorded room refuses end-to-end encrypted tracks, and a participant's 17th track. Set it alike on all nodes.",
     ),
     node(
         "recording.store_timeout",

@@ -176,7 +176,7 @@ impl State {
         self.add_room_webhooks(room, &setup.webhooks);
         if is_new
             && let Some(egress) = &setup.egress
-            && let Some(room) = self.merge_auto_egress(room, Some(egress))
+            && let Some(room) = self.merge_auto_egress(room, Some(&self.with_salt(egress)))
             && egress.records_room
         {
             self.record_once(context.at, &room, Recorded::Room);

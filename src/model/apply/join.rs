@@ -10,7 +10,7 @@ use crate::holders::RoomHash;
 use crate::id::{Epoch, JobId, NodeId, RoomName, UnixMillis};
 use crate::limit;
 use crate::participant::{
-    DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions,
+    DataBlobs, LeaveReason, Participant, ParticipantState, Presence, Subscriptions, is_recorder,
 };
 use crate::permission::SubscriptionPermission;
 use crate::room::Room;
@@ -133,9 +133,19 @@ impl State {
         if self.is_revoked(&join.room, join.identities(), join.token_issued_at) {
             return Err(Rejection::TokenRevoked);
         }
-        let replaced = self.present(&join.room, &join.identity);
-        if join.owner.is_some() && replaced.is_ok_and(|(_, one)| one.owner != join.owner) {
+        let replaced = self.present(&join.room, &join.identity).ok();
+        if join.owner.is_some() && replaced.is_some_and(|(_, one)| one.owner != join.owner) {
             let text = "another participant has this publish-only identity";
+            return Err(Rejection::NotPermitted(text.to_owned()));
+        }
+        // A worker's recorder may join again. No other token may end a recording that way.
+        if let Some((_, present)) = replaced
+            && present.is_recorder()
+            && present.sid != join.sid
+            && (!is_recorder(join.kind, &join.permission) || self.is_node_recorder(present))
+            && self.all_read(18)
+        {
+            let text = "a recorder has this identity";
             return Err(Rejection::NotPermitted(text.to_owned()));
         }
         // Two attempts of a job must not share the room. The token of a job that has only ended

@@ -253,6 +253,14 @@ impl State {
         }
     }
 
+    /// Derives the salt from the sealed request, which depends on the cluster secret. It outlasts a reseal.
+    pub(super) fn with_salt(&self, egress: &AutoEgress) -> Arc<AutoEgress> {
+        Arc::new(AutoEgress {
+            salt: self.all_read(18).then(|| digest(&egress.sealed)),
+            ..egress.clone()
+        })
+    }
+
     /// Gives a room its automatic egress, unless it has one that wins. Returns the room if it has changed.
     pub(super) fn merge_auto_egress(
         &mut self,
@@ -303,7 +311,11 @@ impl State {
 
     /// Creates a pending egress, whose id derives from what it records.
     pub(super) fn record_once(&mut self, at: UnixMillis, room: &Room, recorded: Recorded) {
-        let bits = digest(&Stage::Pending(room.sid.clone(), recorded.clone()));
+        let source = Stage::Pending(room.sid.clone(), recorded.clone());
+        let bits = match room.services.egress.as_ref().and_then(|egress| egress.salt) {
+            Some(salt) => digest(&(salt, source)),
+            None => digest(&source),
+        };
         let automatic = Automatic {
             recorded,
             predecessor: None,

@@ -402,6 +402,12 @@ impl Caller {
             .or_else(|| encrypted().map(TlsConnectInfo::get_ref))
     }
 
+    /// Returns the client's address.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.0.client
+    }
+
     /// Exempts the connection from eviction at the connection limit. Call it after the gRPC client
     /// has authenticated.
     pub fn admit(&self) {

@@ -128,6 +128,8 @@ pub struct AdminContext {
     pub backup_source: crate::backup::Source,
     /// Seals the stream keys in a backup.
     pub secrets: crate::secret::Secrets,
+    /// Counts the calls that the token check refuses.
+    pub refused: crate::telemetry::Counters,
     /// Opens the settings of ingresses.
     pub cipher: flotilla_signal::seal::Cipher,
 }
@@ -191,6 +193,7 @@ pub fn check(address: std::net::SocketAddr, access: AdminAccess) -> Result<(), A
 pub async fn serve_while_starting(
     port: Port,
     access: AdminAccess,
+    refused: crate::telemetry::Counters,
     activity: watch::Receiver<String>,
     stopped: impl Future<Output = ()> + Send,
 ) -> Result<(), AdminError> {
@@ -203,6 +206,7 @@ pub async fn serve_while_starting(
     };
     let routes = web::routes(
         &access,
+        TokenInterceptor::new(access.token.as_deref(), refused),
         Router::new().fallback(respond),
         Router::new().fallback(unavailable),
     );
@@ -226,7 +230,7 @@ pub async fn serve(
     let address = port.address()?;
     check_access(address, &access)?;
     let (stop, stopping) = watch::channel(false);
-    let auth = TokenInterceptor::new(access.token.as_deref());
+    let auth = TokenInterceptor::new(access.token.as_deref(), context.refused.clone());
     let (health, health_service) = tonic_health::server::health_reporter();
     let group = context.group.clone();
     // Set the health status before the first call arrives.
@@ -239,8 +243,8 @@ pub async fn serve(
     let (begin_stop, begun) = oneshot::channel::<()>();
     let other = Routes::new(health_service)
         .add_service(InterceptedService::new(v1, auth.clone()))
-        .add_service(InterceptedService::new(v1alpha, auth));
-    let routes = web::routes(&access, admin, other.into_axum_router());
+        .add_service(InterceptedService::new(v1alpha, auth.clone()));
+    let routes = web::routes(&access, auth, admin, other.into_axum_router());
     let serving = server(access.tls)?
         .add_routes(routes.into())
         .serve_with_incoming_shutdown(incoming, async {

@@ -12,7 +12,9 @@ use flotilla_model::operation::Stage;
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 use flotilla_record::{AudioCodec, Recorder, Side, Source};
-use flotilla_signal::api::egress::recording::{BITRATE_BPS, Change, Content, Course, course};
+use flotilla_signal::api::egress::recording::{
+    BITRATE_BPS, Change, Content, Course, Progress, course,
+};
 use flotilla_signal::api::{ApiError, Code};
 use flotilla_signal::media::Target;
 use tokio::sync::{Semaphore, mpsc};
@@ -50,6 +52,8 @@ struct Capture<'a> {
     /// The tracks of the last selection's room. Only a newer one is recorded from its beginning.
     announced: BTreeSet<TrackSid>,
     problem: Option<String>,
+    progress: Progress,
+    started_at: UnixMillis,
 }
 
 /// Records one part. Returns the end reason, unless the recording has moved or has ended already.
@@ -117,6 +121,8 @@ impl<'a> Capture<'a> {
             channels: operation.recording.as_ref()?.channels.clone(),
             announced: BTreeSet::new(),
             problem: None,
+            progress: Progress::default(),
+            started_at: UnixMillis(operation.started_at_ns as u64 / 1_000_000),
         })
     }
 
@@ -156,10 +162,24 @@ impl<'a> Capture<'a> {
                 () = sleep_until(next_chunk.into()) => {
                     next_chunk = Instant::now() + CHUNK_INTERVAL;
                     self.advance(false).await?;
+                    if let Some(reason) = self.check_limits()? {
+                        return Ok(Some(reason));
+                    }
                 }
                 () = egress.node.group().watch_until(|state| version(state) != seen) => {}
             }
         }
+    }
+
+    /// This needs no quorum, so a disk keeps its reserve without one.
+    fn check_limits(&self) -> Result<Option<&'static str>, ApiError> {
+        let node = &self.egress.node;
+        let progress = Progress {
+            age: Duration::from_millis(node.group().time().0.saturating_sub(self.started_at.0)),
+            spare_bytes: self.output.spare_bytes(),
+            ..self.progress
+        };
+        progress.check(&node.runner.config.recording)
     }
 
     fn select(&mut self, room: &Room, me: &Participant) -> Result<(), ApiError> {
@@ -256,6 +276,8 @@ impl<'a> Capture<'a> {
         }
         self.subscriptions.needs_key_frames = recorder.take_key_frame_request();
         if let Some(chunk) = chunk.map_err(internal)? {
+            self.progress.bytes += chunk.bytes.len() as u64;
+            self.progress.duration = chunk.duration;
             let space = self
                 .queued_bytes
                 .clone()

@@ -3,11 +3,11 @@
 //! In a folder, each part is a file. In a store, each chunk is a temporary object, and the last node joins them.
 //! With credentials that can only write, each part is one multipart upload.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_model::id::UnixMillis;
@@ -43,6 +43,8 @@ pub(super) struct Output {
     pub(super) format: Format,
     filename: String,
     bucket: Option<Bucket>,
+    /// The last result of [`Self::measure_disk`].
+    spare_bytes: Mutex<Option<u64>>,
 }
 
 fn file_info(
@@ -89,7 +91,24 @@ impl Output {
             format,
             filename,
             bucket,
+            spare_bytes: Mutex::default(),
         })
+    }
+
+    /// Reads how much the file may still grow. `None` for a store.
+    pub(super) async fn measure_disk(&self) -> Option<u64> {
+        if self.bucket.is_some() {
+            return None;
+        }
+        let path = self.local_path(&self.filename).ok()?;
+        let spare = self.egress.node.spare_bytes(path).await;
+        *self.spare_bytes.lock().ok()? = spare;
+        spare
+    }
+
+    /// Returns the same as of the last chunk, and never waits for the disk.
+    pub(super) fn spare_bytes(&self) -> Option<u64> {
+        *self.spare_bytes.lock().ok()?
     }
 
     /// Stores this node's part, until its queue closes or an error ends the recording.
@@ -163,6 +182,7 @@ impl Output {
                 break Err(error);
             }
             stored = grown;
+            self.measure_disk().await;
             if offset == 0 {
                 self.report_start(filename, start, stored.location.clone());
             }
@@ -394,11 +414,20 @@ impl Output {
     }
 }
 
-/// Creates a file with its folders. It replaces an earlier one, which another recording may still have open.
+/// Creates a file with its folders, for the node's user and group only. It replaces an earlier one.
 fn create(path: &Path) -> io::Result<File> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if let Some(folder) = path.parent() {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o750)
+            .create(folder)?;
+    }
     let _ = fs::remove_file(path);
-    File::create_new(path)
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o640)
+        .open(path)
 }
 
 async fn on_disk<T: Send + 'static>(

@@ -160,6 +160,7 @@ pub(super) fn serve_admin(
         relay_health: shards.relay_health().clone(),
         cipher: member.cipher.clone(),
         secrets: member.secrets.clone(),
+        refused: start.metrics.services.admin_refused.clone(),
         backup_source: crate::backup::Source {
             cluster_name: start.config.cluster.name.clone(),
             region: start.config.region.clone(),

@@ -34,6 +34,10 @@ pub struct ServiceMetrics {
     pub bus_up: Gauges,
     /// Packets that are missing from this node's recordings, by reason.
     pub recording_discards: Counters,
+    /// Free bytes above the reserve on the disk of `recording.directory`.
+    pub recording_disk: Gauges,
+    /// Admin calls without the right token, by reason.
+    pub admin_refused: Counters,
     outbox: Gauges,
     agents: Gauges,
 }
@@ -74,6 +78,16 @@ impl ServiceMetrics {
             recording_discards: make.counters(
                 "flotilla_recording_discards_total",
                 "Packets that a recording has left out",
+                &["reason"],
+            )?,
+            recording_disk: make.gauges(
+                "flotilla_recording_disk_bytes",
+                "Space that recordings may still use in `recording.directory`",
+                &["stat"],
+            )?,
+            admin_refused: make.counters(
+                "flotilla_admin_refused_total",
+                "Admin calls with a wrong token, or after too many",
                 &["reason"],
             )?,
             bus_up: make.gauges(

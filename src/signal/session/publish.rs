@@ -22,6 +22,7 @@ use super::core::Core;
 use super::live::Live;
 use super::proposals::Purpose;
 use super::{CommitError, rejoin};
+use crate::api::egress::recording::track_refusal;
 use crate::convert;
 use crate::media;
 use crate::whip::Ranking;
@@ -341,7 +342,16 @@ impl Live {
         if self.published.tracks.len() >= limits.tracks_max {
             return Err((Reason::LimitExceeded, "too many tracks"));
         }
-        Ok(())
+        let refusal = track_refusal(
+            &core.config.recording,
+            (&self.room, &self.me),
+            self.published.tracks.len(),
+            request.encryption != proto::encryption::Type::None as i32,
+        );
+        match refusal {
+            Some(text) if request.sid.is_empty() => Err((Reason::NotAllowed, text)),
+            _ => Ok(()),
+        }
     }
 
     /// Adds a backup codec to a published track.

@@ -530,6 +530,7 @@ fn only_the_region_of_the_publisher_records_its_track() {
         records_room: false,
         records_participants: false,
         records_tracks: true,
+        salt: None,
     };
     sites[0].done(
         join("show", "a", 1).with_setup(flotilla_model::room::RoomSetup {

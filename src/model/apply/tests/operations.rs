@@ -115,6 +115,7 @@ fn automatic_egress_starts_once_per_new_room_publisher_and_track() {
         records_room: true,
         records_participants: true,
         records_tracks: true,
+        salt: None,
     };
     let setup = RoomSetup {
         egress: Some(egress.into()),
@@ -150,6 +151,7 @@ fn publisher_that_returns_is_recorded_again() {
         records_room: false,
         records_participants: true,
         records_tracks: false,
+        salt: None,
     };
     let mut replica = Replica::new();
     for sid in ["PA_1", "PA_2"] {

@@ -1,41 +1,102 @@
 //! Bearer token authentication for admin RPCs.
 
+use std::collections::{HashMap, VecDeque};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use flotilla_model::rate::RateLimiter;
+use flotilla_net::tcp::limiter::host_of;
 use flotilla_net::tcp::stream::Caller;
 use sha2::{Digest as _, Sha256};
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
+use tracing::warn;
+
+use crate::telemetry::Counters;
+
+/// A host may try one wrong token in this time, after a burst of [`GUESSES_MAX`].
+const GUESS_INTERVAL: Duration = Duration::from_secs(2);
+const GUESSES_MAX: u32 = 10;
+/// Maximum number of hosts with their own limit. All further ones share one.
+const HOSTS_MAX: usize = 1024;
+const OTHER_HOSTS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
+/// The wrong tokens of one host.
+struct Guesses {
+    limiter: RateLimiter,
+    /// Their digests. A repetition is free, so a script with an old token blocks no operator on its host.
+    recent: VecDeque<[u8; 32]>,
+}
 
 /// Checks `authorization: Bearer <token>`. Compares digests in constant time, so timing reveals
-/// neither the token nor its length.
+/// neither the token nor its length. Clones share their limits.
 #[derive(Clone)]
 pub(super) struct TokenInterceptor {
     token: Option<[u8; 32]>,
+    guesses: Arc<Mutex<HashMap<IpAddr, Guesses>>>,
+    refused: Counters,
 }
 
 impl TokenInterceptor {
     /// Creates the interceptor. If `token` is `None`, it accepts every RPC.
-    pub(super) fn new(token: Option<&str>) -> Self {
+    pub(super) fn new(token: Option<&str>, refused: Counters) -> Self {
         Self {
             token: token.map(digest),
+            guesses: Arc::default(),
+            refused,
         }
+    }
+
+    fn check(&self, now: Instant, caller: IpAddr, given: Option<&str>) -> Result<(), Status> {
+        let Some(expected) = &self.token else {
+            return Ok(());
+        };
+        let given = digest(given.ok_or_else(|| {
+            Status::unauthenticated(
+                "admin token required: send it as metadata `authorization: Bearer <token>`",
+            )
+        })?);
+        let mut all = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= HOSTS_MAX {
+            all.retain(|_, guesses| !guesses.limiter.is_idle(now));
+        }
+        let host = Some(host_of(caller))
+            .filter(|host| all.len() < HOSTS_MAX || all.contains_key(host))
+            .unwrap_or(OTHER_HOSTS);
+        // The right token waits too. Otherwise the answer would still tell it from a wrong one.
+        if (all.get(&host)).is_some_and(|guesses| guesses.limiter.blocked_until(now).is_some()) {
+            self.refused.with_label_values(&["too_many"]).inc();
+            return Err(Status::resource_exhausted(
+                "too many wrong admin tokens came from this address; try again in 2 s",
+            ));
+        }
+        if verify_slices_are_equal(&given, expected).is_ok() {
+            return Ok(());
+        }
+        self.refused.with_label_values(&["wrong_token"]).inc();
+        let guesses = all.entry(host).or_insert_with(|| Guesses {
+            limiter: RateLimiter::new(GUESS_INTERVAL * (GUESSES_MAX - 1)),
+            recent: VecDeque::new(),
+        });
+        if !guesses.recent.contains(&given) {
+            warn!(%caller, "an admin call has a wrong token");
+            guesses.limiter.take(now, GUESS_INTERVAL);
+            guesses.recent.push_front(given);
+            guesses.recent.truncate(GUESSES_MAX as usize);
+        }
+        Err(Status::unauthenticated(
+            "this is not the node's admin token",
+        ))
     }
 }
 
 impl Interceptor for TokenInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let Some(expected) = &self.token else {
-            admit(&request);
-            return Ok(request);
-        };
-        let given = bearer(request.metadata()).ok_or_else(|| {
-            Status::unauthenticated(
-                "admin token required: send it as metadata `authorization: Bearer <token>`",
-            )
-        })?;
-        verify_slices_are_equal(&digest(given), expected)
-            .map_err(|_| Status::unauthenticated("this is not the node's admin token"))?;
+        let caller = Caller::of(request.extensions()).map_or(OTHER_HOSTS, |one| one.address().ip());
+        self.check(Instant::now(), caller, bearer(request.metadata()))?;
         admit(&request);
         Ok(request)
     }
@@ -65,13 +126,39 @@ fn bearer(metadata: &MetadataMap) -> Option<&str> {
 mod tests {
     use super::*;
 
+    fn interceptor(token: Option<&str>) -> TokenInterceptor {
+        let metrics = crate::telemetry::Metrics::new(flotilla_model::id::NodeId(1))
+            .expect("the names are valid");
+        TokenInterceptor::new(token, metrics.services.admin_refused.clone())
+    }
+
+    #[test]
+    fn host_that_guesses_is_slowed_down_and_no_other() {
+        let auth = interceptor(Some("right"));
+        let start = Instant::now();
+        let check = |ms, host: u8, token: &str| {
+            let now = start + Duration::from_millis(ms);
+            auth.check(now, [192, 0, 2, host].into(), Some(token))
+                .map_err(|status| status.code())
+        };
+        let wrong = Err(tonic::Code::Unauthenticated);
+        assert!((0..100).all(|ms| check(ms, 1, "old") == wrong));
+        assert_eq!(check(100, 1, "right"), Ok(()));
+        let answered = (0..9999).filter(|ms| check(*ms, 2, &ms.to_string()) == wrong);
+        assert_eq!(answered.count(), 14);
+        assert_eq!(check(9999, 2, "right"), Err(tonic::Code::ResourceExhausted));
+        assert_eq!(check(9999, 1, "right"), Ok(()));
+        assert_eq!(check(12_000, 2, "right"), Ok(()));
+        assert_eq!(auth.refused.with_label_values(&["wrong_token"]).get(), 114);
+    }
+
     fn call(auth: Option<&str>, header: Option<&str>) -> Result<(), String> {
         let mut request = Request::new(());
         if let Some(header) = header {
             let value = header.parse().expect("is a header's value");
             request.metadata_mut().insert("authorization", value);
         }
-        let passed = TokenInterceptor::new(auth).call(request);
+        let passed = interceptor(auth).call(request);
         passed
             .map(drop)
             .map_err(|status| status.message().to_owned())

@@ -35,6 +35,7 @@ impl AdminService {
         let snapshot = self
             .wait_for_position("snapshot", wanted, |status| status.snapshot)
             .await?;
+        info!("snapshot built, as an operator asked");
         if request.purge_log
             && let Some(snapshot) = snapshot
         {
@@ -227,7 +228,12 @@ impl AdminService {
             }
             removed => removed?.version.0,
         };
-        info!(%room, "participant removed by an operator");
+        info!(
+            %room,
+            identity = request.identity,
+            revokes_tokens = request.revoke_tokens,
+            "participant removed by an operator"
+        );
         Ok(proto::RemoveParticipantResponse {
             position: self.position_now(),
             room_version,
@@ -263,6 +269,7 @@ impl AdminService {
         let reply = self.execute(command).await?;
         info!(
             room = request.room,
+            identity = request.identity,
             track = request.track,
             muted = !request.unmute,
             "track changed by an operator"

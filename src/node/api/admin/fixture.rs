@@ -74,6 +74,7 @@ impl Port {
         );
         let hub = crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics.clone());
         let context = AdminContext {
+            refused: metrics.services.admin_refused.clone(),
             backup_regions: Vec::new(),
             revokes_on_removal: false,
             may_unmute: false,

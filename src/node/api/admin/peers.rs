@@ -12,15 +12,18 @@ use axum::http::{HeaderMap, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use flotilla_model::id::{NodeId, Region};
+use flotilla_net::tcp::stream::Caller;
 use flotilla_raft::{Lane, PeerChannel};
 use percent_encoding::percent_decode;
 use tokio::sync::watch;
 use tonic::Status;
 use tower_service::Service as _;
+use tracing::{Instrument as _, info_span};
 
 use super::proto::admin_client::AdminClient;
 use super::service::AdminService;
 use super::{AdminContext, methods};
+use crate::api::header_text;
 use crate::mesh::Unreachable;
 use crate::regions::Remote;
 
@@ -28,6 +31,8 @@ use crate::regions::Remote;
 const NODE: &str = "flotilla-node";
 /// The metadata key with the percent-encoded name of the region that should answer.
 const REGION: &str = "flotilla-region";
+/// The metadata key with the address of a forwarded call's client. Only the cluster port reads it.
+const CALLER: &str = "flotilla-caller";
 /// The changes that a node accepts from another. Backups and changes of the Raft group need a region's own admin port.
 const FORWARDED_CHANGES: [&str; 6] = [
     "CloseRoom",
@@ -62,8 +67,20 @@ async fn check(State(own): State<NodeId>, request: Request, next: Next) -> Respo
     match named_node(request.headers()) {
         // This node has the address that another one had.
         Ok(Some(node)) if node != own => Status::from(Unreachable(node)).into_http(),
-        _ => next.run(request).await,
+        _ => {
+            let caller = header_text(request.headers(), CALLER)
+                .unwrap_or("a node")
+                .to_owned();
+            run_for(&caller, request, next).await
+        }
     }
+}
+
+/// Runs a call, so that each of its log lines names the caller.
+async fn run_for(caller: &str, request: Request, next: Next) -> Response {
+    next.run(request)
+        .instrument(info_span!("admin", caller))
+        .await
 }
 
 /// Forwards a call whose metadata names another node or region.
@@ -72,8 +89,10 @@ pub(super) async fn forward(
     mut request: Request,
     next: Next,
 ) -> Response {
+    let caller = Caller::of(request.extensions()).map(|caller| caller.address().to_string());
+    let caller = caller.unwrap_or_default();
     let node = match target(&remote, request.headers()) {
-        Ok(node) if node == remote.mesh.own_id() => return next.run(request).await,
+        Ok(node) if node == remote.mesh.own_id() => return run_for(&caller, request, next).await,
         Ok(node) => node,
         Err(status) => return status.into_http(),
     };
@@ -83,6 +102,9 @@ pub(super) async fn forward(
     call.headers_mut()
         .insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     call.headers_mut().insert(NODE, node.0.into());
+    if let Ok(caller) = format!("{caller} at node {}", remote.mesh.own_id()).parse() {
+        call.headers_mut().insert(CALLER, caller);
+    }
     let rpc = |mut channel: PeerChannel| async move {
         poll_fn(|context| channel.poll_ready(context))
             .await

@@ -95,6 +95,7 @@ impl Admin for AdminService {
         let encoded = tokio::task::spawn_blocking(encode).await;
         let bytes =
             bytes::Bytes::from(encoded.map_err(|error| Status::internal(error.to_string()))?);
+        tracing::info!(bytes = bytes.len(), "backup taken by an operator");
         let chunks = (0..bytes.len())
             .step_by(BACKUP_CHUNK_BYTES)
             .map(move |start| {

@@ -22,8 +22,13 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'self'; img-src 'self' data:;
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Adds the console and the `admin` service to the port's `other` gRPC services.
-pub(super) fn routes(access: &AdminAccess, admin: Router, other: Router) -> Router {
-    let admin = InterceptedService::new(admin, TokenInterceptor::new(access.token.as_deref()));
+pub(super) fn routes(
+    access: &AdminAccess,
+    auth: TokenInterceptor,
+    admin: Router,
+    other: Router,
+) -> Router {
+    let admin = InterceptedService::new(admin, auth);
     let is_open = access.token.is_none() && access.tls.is_none();
     other
         .route(METHODS_PATH, any_service(admin).layer(GrpcWebLayer::new()))
@@ -99,6 +104,24 @@ fn refusal(is_open: bool, request: &Request) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn webhook_or_upload_reaches_no_method() {
+        use tower_service::Service as _;
+        let method = Router::new().fallback(async || StatusCode::OK);
+        let mut port = method.layer(from_fn_with_state(true, check));
+        for (content_type, status) in [
+            ("application/webhook+json", StatusCode::NOT_FOUND),
+            ("audio/ogg", StatusCode::NOT_FOUND),
+            ("application/grpc-web", StatusCode::OK),
+        ] {
+            let request = Request::post("http://127.0.0.1:1/flotilla.admin.v1.Admin/CloseRoom")
+                .header(header::CONTENT_TYPE, content_type)
+                .body(axum::body::Body::empty());
+            let response = port.call(request.expect("is a request")).await;
+            assert_eq!(response.map(|response| response.status()), Ok(status));
+        }
+    }
 
     #[test]
     fn only_the_ports_own_origin_and_grpc_clients_may_call() {

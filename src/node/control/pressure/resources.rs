@@ -2,9 +2,7 @@
 //!
 //! A limit may be on any ancestor, such as a pod or a systemd slice, and may change at any time.
 
-use std::ffi::CString;
 use std::fs::read_to_string;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,7 +18,7 @@ pub(super) fn read(data_dir: &Path) -> Resources {
     Resources {
         cpu: cores.and_then(|cores| Some((cpu_time()?, cores))),
         memory,
-        disk_free: free_bytes(data_dir),
+        disk_free: crate::disk::space(data_dir).map(|disk| disk.free),
     }
 }
 
@@ -121,25 +119,6 @@ fn number(path: PathBuf) -> Option<u64> {
 fn field(statistics: &str, name: &str) -> Option<u64> {
     let mut lines = statistics.lines().filter_map(|line| line.split_once(' '));
     lines.find(|(key, _)| *key == name)?.1.parse().ok()
-}
-
-#[expect(unsafe_code, reason = "the standard library has no call for it")]
-fn free_bytes(path: &Path) -> Option<u64> {
-    let path = CString::new(path.as_os_str().as_bytes()).ok()?;
-    // SAFETY: the struct has only integers, and both pointers outlive the call.
-    let disk = unsafe {
-        let mut disk: libc::statvfs = std::mem::zeroed();
-        (libc::statvfs(path.as_ptr(), &raw mut disk) == 0).then_some(disk)?
-    };
-    // Some file systems report no size, and root may use the reserved blocks.
-    // SAFETY: the call takes no arguments.
-    let blocks = if unsafe { libc::geteuid() } == 0 {
-        disk.f_bfree
-    } else {
-        disk.f_bavail
-    };
-    let bytes = u128::from(blocks) * u128::from(disk.f_frsize);
-    (disk.f_blocks > 0).then_some(u64::try_from(bytes).ok()?)
 }
 
 #[cfg(test)]

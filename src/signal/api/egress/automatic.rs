@@ -70,7 +70,7 @@ pub fn fail_pending(
     let lacks_node = may_pass
         && match recording::start(context, &info) {
             Ok(_) => error.code == Unavailable,
-            Err(refusal) => refusal == recording::NO_FREE_NODE,
+            Err(refusal) => recording::is_temporary(refusal),
         };
     let automatic = pending.automatic.as_ref();
     let is_successor = automatic.is_some_and(|one| one.predecessor.is_some());

@@ -26,10 +26,14 @@ use crate::convert::nanos;
 use crate::session::CommitError;
 
 mod course;
+mod limits;
 mod names;
 mod plan;
 
 pub use course::{Course, SOURCE_CLOSED, course, own_name};
+pub(super) use limits::is_temporary;
+pub(crate) use limits::track_refusal;
+pub use limits::{Disk, LIMIT_REACHED, Progress};
 pub use names::{check_path, next_part, sibling, with_suffix};
 pub(super) use plan::ABILITIES;
 use plan::Refusal;
@@ -39,11 +43,9 @@ pub use plan::{
 
 /// LiveKit's end reason for `StopEgress`.
 pub const STOPPED: &str = "StopEgress API";
-/// Why a request that nodes can record gets none.
-pub(super) const NO_FREE_NODE: Refusal = "all have reached `recording.max_per_node`";
 /// A shorter time between two parts is not reported as missing, in nanoseconds.
 const GAP_MIN_NS: i64 = 100_000_000;
-/// Maximum number of tracks in a mix. Muted ones give way first.
+/// Maximum number of tracks in a mix. Muted ones give way first, and then those of the participants with most.
 const TRACKS_MAX: usize = 128;
 
 /// A step in the life of a recording.
@@ -51,6 +53,8 @@ const TRACKS_MAX: usize = 128;
 pub enum Change {
     /// This node is responsible from now on.
     Node(NodeId),
+    /// The same, because the reporting node is full.
+    PassOn(NodeId),
     /// The track of a track egress has appeared.
     Track(RecordedTrack),
     /// The new value of [`Recording::channels`].
@@ -105,19 +109,19 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
         name_file(&plan, &mut started, track.as_ref());
     }
     let mut egress = record(context, &started);
-    let node = *context
-        .state
-        .free_recording_nodes(&egress, config.max_per_node)
-        .first()
-        .ok_or(NO_FREE_NODE)?;
     egress.recording = Some(Box::new(Recording {
-        node,
+        node: context.config.node,
         request: context.config.cipher.seal(info),
         room: room.sid.clone(),
         track,
         channels: BTreeMap::new(),
         file_nodes: Vec::new(),
+        full_nodes: None,
     }));
+    let node = limits::place(context.state, config, &egress)?;
+    if let Some(recording) = &mut egress.recording {
+        recording.node = node;
+    }
     let pending = context
         .state
         .operation(&egress.id)
@@ -233,6 +237,12 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
     let mut info = before.clone();
     match change {
         Change::Node(node) => recording.node = *node,
+        Change::PassOn(node) => {
+            if context.state.all_read(18) {
+                (recording.full_nodes.get_or_insert_default()).push(context.config.node);
+            }
+            recording.node = *node;
+        }
         Change::Track(track) => name_file(
             &Plan::open(context, &recording).ok()?,
             &mut info,
@@ -345,6 +355,10 @@ pub fn finished(mut info: EgressInfo, now: UnixMillis) -> EgressInfo {
     info.file_results.retain(is_stored);
     info.ended_at = nanos(now);
     let (status, code) = match (info.error_code, info.file_results.len(), &*info.error) {
+        (0, 1.., _) if info.details.contains(LIMIT_REACHED) => {
+            LIMIT_REACHED.clone_into(&mut info.error);
+            (Status::EgressLimitReached, 413)
+        }
         (0, 1.., _) => (Status::EgressComplete, 0),
         (0, 0, "") => {
             info.error = "Start signal not received".to_owned();
@@ -495,6 +509,12 @@ impl Plan {
             })
             .collect();
         wanted.sort_by_key(|(publisher, track)| (track.muted, publisher.joined_at));
+        let mut counts = BTreeMap::<_, usize>::new();
+        wanted.sort_by_cached_key(|(publisher, track)| {
+            let count = counts.entry(publisher.token_identity()).or_default();
+            *count += 1;
+            (track.muted, *count)
+        });
         channels.retain(|sid, _| room.track(sid).is_some());
         let mut selection = Selection::default();
         for (publisher, track) in wanted {

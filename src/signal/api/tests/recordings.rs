@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use flotilla_model::fixture;
 use flotilla_model::id::{EntryId, NodeId};
 use flotilla_model::operation::{AutoEgress, Operation, Stage};
 use flotilla_model::room::RoomSetup;
+use flotilla_model::track::{Kind, Source, Track, TrackCodec};
 
 use super::*;
 use crate::api::egress::recording::{self, Change, Content, Course, Plan};
@@ -18,6 +20,10 @@ struct Recorded {
 
 impl Recorded {
     fn new() -> Self {
+        Self::with_tracks(false)
+    }
+
+    fn with_tracks(records_tracks: bool) -> Self {
         let mut config = SessionConfig::clone(&config());
         config.recording.directory = Some("/recordings".into());
         let composite = json!({"audio_only": true, "file_outputs": [{"filepath": "call"}]});
@@ -30,10 +36,11 @@ impl Recorded {
             sealed: config.cipher.seal(&request),
             records_room: true,
             records_participants: false,
-            records_tracks: false,
+            records_tracks,
+            salt: None,
         };
         let mut world = World::new();
-        let join = flotilla_model::fixture::join("recorded", "a", config.node.0);
+        let join = fixture::join("recorded", "a", config.node.0);
         let setup = RoomSetup {
             egress: Some(egress.into()),
             ..RoomSetup::default()
@@ -69,6 +76,47 @@ impl Recorded {
         let [pending] = &self.pending()[..] else {
             panic!("{:?}", self.pending())
         };
+        self.start_one(pending)
+    }
+
+    fn publish(&mut self, identity: &str, count: usize) {
+        if identity != "a" {
+            self.commit(Some(fixture::join("recorded", identity, 1)));
+        }
+        for number in 0..count {
+            let track = Track {
+                kind: Kind::Audio,
+                source: Source::Microphone,
+                codecs: vec![TrackCodec {
+                    mime: "audio/opus".to_owned(),
+                    fmtp: String::new(),
+                    cid: String::new(),
+                    mid: String::new(),
+                    layers: Vec::new(),
+                }],
+                ..fixture::track(&format!("TR_{identity}{number}"))
+            };
+            self.commit(Some(fixture::publish("recorded", identity, track)));
+        }
+    }
+
+    /// Offers all pending egresses at once, as the leader does, and returns how many start.
+    fn start_all(&mut self) -> usize {
+        let steps = self
+            .pending()
+            .into_iter()
+            .map(|one| start_pending(self.context(), &one));
+        let commands = Vec::from_iter(steps.filter_map(|step| match step {
+            Ok(Step::Propose(command, _)) => Some(*command),
+            _ => None,
+        }));
+        for command in &commands {
+            self.commit(Some(command.clone()));
+        }
+        commands.len()
+    }
+
+    fn start_one(&mut self, pending: &Operation) -> EntryId {
         let Ok(Step::Propose(command, _)) = start_pending(self.context(), pending) else {
             panic!("no node takes it")
         };
@@ -159,4 +207,103 @@ fn full_nodes_fail_an_automatic_egress_once_and_its_successor_waits_for_them() {
     room.config.recording.workers_only = true;
     room.commit(fail(&room, 3));
     assert_eq!(room.pending(), []);
+}
+
+#[test]
+fn participant_and_room_get_only_their_share_of_the_recordings() {
+    let mut room = Recorded::with_tracks(true);
+    room.start();
+    room.publish("a", 160);
+    assert_eq!(room.start_all(), 16);
+    assert_eq!(room.start_all(), 0);
+    room.publish("b", 2);
+    assert_eq!(room.start_all(), 2);
+    // The room has a mix and 18 copies, which cost 26 together.
+    let nodes = room.world.state.nodes.len();
+    room.publish("c", 1);
+    room.config.recording.max_per_node = 6 / nodes;
+    assert_eq!(room.start_all(), 0);
+    room.config.recording.max_per_node = 7_usize.div_ceil(nodes);
+    assert_eq!(room.start_all(), 1);
+}
+
+#[test]
+fn mix_has_a_late_participant_although_another_has_too_many_tracks() {
+    let mut room = Recorded::new();
+    let id = room.start();
+    room.publish("a", 200);
+    room.publish("b", 1);
+    let Course::Record(state, me) = room.course(&id, room.config.node, false) else {
+        panic!("it has ended")
+    };
+    let recording = room.get(&id).recording.clone().expect("is a recording");
+    let plan = Plan::open(room.context(), &recording).expect("opens");
+    let selection = plan.select(state, me, &mut Default::default());
+    assert!(
+        selection
+            .tracks
+            .iter()
+            .any(|(track, ..)| track.sid.as_str() == "TR_b0")
+    );
+    assert!(selection.problem.is_some());
+}
+
+#[test]
+fn no_token_replaces_a_recorder_and_its_id_depends_on_a_secret() {
+    let mut room = Recorded::new();
+    let id = room.start();
+    for is_recorder in [false, true] {
+        let mut join = fixture::join_of("recorded", id.as_str(), 1);
+        join.sid = "PA_other".into();
+        join.permission.recorder = is_recorder;
+        assert!(apply(&mut room.world, Command::Join(join.into())).is_err());
+    }
+    let sid = room
+        .get(&id)
+        .recording
+        .as_ref()
+        .expect("is a recording")
+        .room
+        .clone();
+    let known = flotilla_model::encoding::digest(&Stage::Pending(
+        sid,
+        flotilla_model::operation::Recorded::Room,
+    ));
+    assert_ne!(
+        id,
+        flotilla_model::operation::egress_id(&room.get(&id).region, known)
+    );
+}
+
+#[test]
+fn node_that_has_passed_a_recording_on_does_not_get_it_back() {
+    let mut room = Recorded::new();
+    let id = room.start();
+    let free = |room: &Recorded| room.world.state.free_recording_nodes(&room.get(&id), 1);
+    assert!(free(&room).contains(&room.config.node));
+    room.change(&id, &Change::PassOn(NodeId(2)));
+    assert!(!free(&room).contains(&room.config.node));
+}
+
+#[test]
+fn recorded_room_refuses_unrecordable_tracks_only_on_request() {
+    let mut room = Recorded::new();
+    for is_set in [false, true] {
+        room.config.recording.refuses_unrecordable_tracks = is_set;
+        let state = room
+            .world
+            .state
+            .rooms
+            .get(&flotilla_model::id::RoomName::from("recorded"))
+            .expect("is open");
+        let me = state.participants.values().next().expect("has joined");
+        let refuses = |(tracks, is_encrypted)| {
+            recording::track_refusal(&room.config.recording, (state, me), tracks, is_encrypted)
+                .is_some()
+        };
+        assert_eq!(
+            [(15, false), (16, false), (0, true)].map(refuses),
+            [false, is_set, is_set]
+        );
+    }
 }

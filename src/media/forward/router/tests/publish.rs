@@ -145,7 +145,7 @@ fn only_a_recorder_gets_the_audio_since_its_start_when_it_subscribes_late() {
         world.nodes[0].router.recorder_connected(now, PeerId(2));
         for peer in [2, 3] {
             let mut subscriber = Subscriber::new(peer, "TR_a", Kind::Audio, false);
-            subscriber.settings.not_before = Some(start.into());
+            subscriber.settings.not_before = Some(start);
             world.subscribe(0, subscriber);
         }
         world.run_ms(1_000);

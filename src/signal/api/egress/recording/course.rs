@@ -8,7 +8,7 @@ use flotilla_model::operation::{Operation, Recorded, Stage};
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 
-use super::{Change, Content, Plan, STOPPED, info_of, with_suffix};
+use super::{Change, Content, LIMIT_REACHED, Plan, STOPPED, info_of, with_suffix};
 use crate::api::Code;
 use crate::api::step::Context;
 
@@ -85,7 +85,7 @@ pub(super) fn attributes(egress: &Operation) -> BTreeMap<String, String> {
 /// Whether a change ends a recording that is still wanted, and that a new one may continue.
 pub(super) fn is_interruption(change: &Change) -> bool {
     match change {
-        Change::End(reason) => *reason == NODE_STOPPED,
+        Change::End(reason) => [NODE_STOPPED, LIMIT_REACHED].contains(reason),
         Change::Fail(error) => {
             [Code::Unavailable, Code::Internal, Code::ResourceExhausted].contains(&error.code)
         }

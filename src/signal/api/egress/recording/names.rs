@@ -1,5 +1,6 @@
 //! LiveKit's names for a recording's files, and its manifest.
 
+use flotilla_model::encoding::digest;
 use flotilla_model::recording::RecordedTrack;
 use livekit_protocol::{EgressInfo, TrackSource};
 use serde_json::json;
@@ -13,6 +14,10 @@ const EXTENSIONS: [&str; 9] = [
 ];
 /// Maximum length of a path. S3 permits 1024 bytes, also for temporary objects.
 const PATH_BYTES_MAX: usize = 950;
+/// Maximum length of a name in a path. File systems permit 255 bytes, also with a suffix.
+const SEGMENT_BYTES_MAX: usize = 210;
+/// How much of an escaped value remains before its hash, in bytes.
+const ESCAPED_BYTES_MAX: usize = 48;
 
 /// Returns the extension for a track's lower-case MIME type, if nodes record that codec.
 pub(super) fn extension(mime: &str) -> Option<&'static str> {
@@ -32,12 +37,37 @@ fn kind_and_source(track: &RecordedTrack) -> (String, String) {
     )
 }
 
+/// Returns a name that a participant may have chosen, as a part of a path. Ordinary names stay as they are.
+fn escape(value: &str, may_have_folders: bool, bytes_max: usize) -> String {
+    let is_special = |letter: char| letter.is_control() || matches!(letter, '/' | '\\');
+    let is_ordinary =
+        |name: &str| !(name.trim_matches('.').is_empty() || name.contains(is_special));
+    let mut names = value.split(|letter| may_have_folders && letter == '/');
+    if value.len() <= bytes_max && names.all(is_ordinary) {
+        return value.to_owned();
+    }
+    let mut kept = value.replace(|letter| is_special(letter) || letter == '.', "_");
+    kept.truncate(kept.floor_char_boundary(ESCAPED_BYTES_MAX));
+    // The hash keeps two names apart.
+    format!("{kept}-{:016x}", digest(&value))
+}
+
 impl Plan {
     /// Expands the requested path. Times are in UTC.
     pub(super) fn filename(&self, info: &EgressInfo, track: Option<&RecordedTrack>) -> String {
+        let path = self.expand(info, track, usize::MAX);
+        let fits = |name: &str| name.len() <= SEGMENT_BYTES_MAX;
+        if path.len() + 50 <= PATH_BYTES_MAX && path.split('/').all(fits) {
+            path
+        } else {
+            self.expand(info, track, ESCAPED_BYTES_MAX)
+        }
+    }
+
+    fn expand(&self, info: &EgressInfo, track: Option<&RecordedTrack>, bytes_max: usize) -> String {
         let time = chrono::DateTime::from_timestamp_nanos(info.started_at);
         let mut values = vec![
-            ("room_name", info.room_name.clone()),
+            ("room_name", escape(&info.room_name, true, bytes_max)),
             ("room_id", info.room_id.clone()),
             ("time", time.format("%Y-%m-%dT%H%M%S").to_string()),
             ("utc", time.format("%Y%m%d%H%M%S%3f").to_string()),
@@ -48,7 +78,10 @@ impl Plan {
                 ("track_id", sid.to_string()),
                 ("track_type", kind),
                 ("track_source", source),
-                ("publisher_identity", track.publisher.to_string()),
+                (
+                    "publisher_identity",
+                    escape(track.publisher.as_str(), false, bytes_max),
+                ),
             ]);
         }
         let mut template = self.filepath.clone();
@@ -109,7 +142,7 @@ impl Plan {
     }
 }
 
-/// Checks an expanded path, which may contain a room's name and a publisher's identity.
+/// Checks an expanded path. Only its template can make it fail.
 ///
 /// # Errors
 /// Returns `invalid_argument` if it leaves its folder, is too long, or has a control character.
@@ -201,14 +234,46 @@ mod tests {
 
     #[test]
     fn expanded_path_must_stay_in_its_folder() {
-        for (given, room) in [
-            ("../a", "call"),
-            ("{room_name}/a", ".."),
-            (".{room_name}/a", "."),
-            ("", "a\n"),
-            (&"{room_name}".repeat(999), "call"),
-        ] {
-            assert!(check_path(&filename(given, room, None)).is_err(), "{given}");
+        for given in ["../a", "a\n", &"{room_name}".repeat(999)] {
+            assert!(
+                check_path(&filename(given, "call", None)).is_err(),
+                "{given}"
+            );
         }
+    }
+
+    #[test]
+    fn any_name_gets_a_valid_path_of_its_own() {
+        let long = ["é".repeat(500), "é".repeat(501), "a/".repeat(490) + "a"];
+        let names = [
+            "..", ".", "../a", "a\\..", "a\n", "/a", "a/", "a//b", "a/b", "a_b",
+        ];
+        let mut paths = std::collections::BTreeSet::new();
+        for name in names.into_iter().chain(long.iter().map(String::as_str)) {
+            let track = RecordedTrack {
+                publisher: name.into(),
+                source: Source::Microphone,
+                mime: "audio/opus".to_owned(),
+            };
+            let of_track = filename(
+                ".{publisher_identity}/{publisher_identity}",
+                "",
+                Some(&track),
+            );
+            assert_eq!(of_track.matches('/').count(), 1);
+            for path in [
+                of_track,
+                filename("{room_name}/{room_name}-{time}", name, None),
+            ] {
+                assert_eq!(check_path(&path), Ok(()));
+                assert!(
+                    path.split('/')
+                        .all(|one| (1..=SEGMENT_BYTES_MAX).contains(&one.len()))
+                );
+                assert!(paths.insert(path));
+            }
+        }
+        let ordinary = format!("team/{}", "a".repeat(150));
+        assert_eq!(filename("{room_name}", &ordinary, None), ordinary + ".ogg");
     }
 }
