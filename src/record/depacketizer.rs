@@ -2,14 +2,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use flotilla_media::codec::{self, Codec};
+use flotilla_media::codec as inspection;
 use rtc_rtp::codec::h264::H264Packet;
 use rtc_rtp::codec::vp8::Vp8Packet;
 use rtc_rtp::codec::vp9::Vp9Packet;
 use rtc_rtp::packetizer::Depacketizer as _;
 use shiguredo_mp4::bitstream::h264::{LengthSize, parse_length_prefixed_nal_units};
 
-use crate::container::{Format, Frame};
+use crate::container::{Codec, Frame};
 use crate::jitter::Packet;
 
 /// Maximum number of packets in a frame: about 5 MB.
@@ -28,7 +28,7 @@ impl Depacketizer {
     /// Returns the frame that `packet` completes.
     pub(crate) fn push(
         &mut self,
-        format: Format,
+        codec: Codec,
         packet: Packet,
         follows_loss: bool,
     ) -> Option<Frame> {
@@ -43,11 +43,11 @@ impl Depacketizer {
         if !marker {
             return None;
         }
-        let data = catch_unwind(AssertUnwindSafe(|| assemble(format, &self.packets)))
+        let data = catch_unwind(AssertUnwindSafe(|| assemble(codec, &self.packets)))
             .ok()
             .flatten();
         // Some senders mark parameter sets as if they were a frame.
-        if format == Format::H264
+        if codec == Codec::H264
             && self.packets.len() < LAYERS_MAX
             && data.as_ref().is_some_and(|data| !has_slice(data))
         {
@@ -55,8 +55,9 @@ impl Depacketizer {
         }
         self.packets.clear();
         let frame = data.map(|data| Frame {
+            codec,
             time,
-            is_key: format.is_key_frame(&data),
+            is_key: codec.is_key_frame(&data),
             data: data.into(),
         });
         let frame = frame.filter(|frame| frame.is_key || self.is_decodable);
@@ -75,21 +76,21 @@ fn has_slice(data: &[u8]) -> bool {
     })
 }
 
-fn assemble(format: Format, packets: &[Packet]) -> Option<Vec<u8>> {
+fn assemble(codec: Codec, packets: &[Packet]) -> Option<Vec<u8>> {
     let mut data = Vec::new();
     let mut layers: Vec<u32> = Vec::new();
     let mut h264 = H264Packet::default();
     h264.is_avc = true;
-    if format == Format::Vp8
-        && !codec::inspect(Codec::Vp8, &packets.first()?.payload)
+    if codec == Codec::Vp8
+        && !inspection::inspect(inspection::Codec::Vp8, &packets.first()?.payload)
             .ok()?
             .is_frame_start
     {
         return None;
     }
     for Packet { payload, .. } in packets {
-        data.extend_from_slice(&match format {
-            Format::Vp9 => {
+        data.extend_from_slice(&match codec {
+            Codec::Vp9 => {
                 let mut descriptor = Vp9Packet::default();
                 let part = descriptor.depacketize(payload).ok()?;
                 layers.extend(descriptor.b.then_some(0));
@@ -97,8 +98,8 @@ fn assemble(format: Format, packets: &[Packet]) -> Option<Vec<u8>> {
                 part
             }
             // The library refuses the shortest NAL units, such as delimiters. MP4 needs none of them.
-            Format::H264 if payload.len() <= 2 => continue,
-            Format::H264 => h264.depacketize(payload).ok()?,
+            Codec::H264 if payload.len() <= 2 => continue,
+            Codec::H264 => h264.depacketize(payload).ok()?,
             _ => Vp8Packet::default().depacketize(payload).ok()?,
         });
     }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::container::Format;
+use crate::container::Codec;
 
 /// Maximum number of waiting packets.
 const PACKETS_MAX: usize = 16_384;
@@ -37,7 +37,7 @@ const SLEW_MS: i64 = 2000;
 /// The least transit time grows by at most one tick in this many. A faster growth is a queue, and no drift.
 const DRIFT_DIVISOR: i64 = 250;
 
-/// An RTP packet. All times are in ticks of the recording's clock rate.
+/// An RTP packet. All times are in ticks of its codec's clock, which for all audio has 48 kHz.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
     pub(crate) sequence: u16,
@@ -74,14 +74,14 @@ pub(crate) enum Treatment {
     /// Audio that is decoded, and so can change its speed.
     Mixed,
     /// Frames that are written as they are.
-    Copied(Format),
+    Copied(Codec),
 }
 
 impl Treatment {
-    pub(crate) const fn format(self) -> Format {
+    pub(crate) const fn codec(self) -> Codec {
         match self {
-            Self::Mixed => Format::Opus,
-            Self::Copied(format) => format,
+            Self::Mixed => Codec::Opus,
+            Self::Copied(codec) => codec,
         }
     }
 }
@@ -138,8 +138,12 @@ impl JitterBuffer {
         self.waiting.is_empty() && self.placed.is_empty()
     }
 
+    pub(crate) const fn codec(&self) -> Codec {
+        self.treatment.codec()
+    }
+
     const fn ticks(&self, ms: i64) -> i64 {
-        ms * self.treatment.format().ticks_per_ms()
+        ms * self.treatment.codec().ticks_per_ms()
     }
 
     /// Returns false if the packet is a duplicate, is too late, or finds the buffer full.
@@ -239,7 +243,7 @@ impl JitterBuffer {
             ideal = ideal.min(self.earliest(next, ideal - jump));
         }
         let error = ideal - expected;
-        let is_video = self.treatment.format() != Format::Opus;
+        let is_video = self.treatment.codec() != Codec::Opus;
         let time = if has_new_offset || is_video && error.abs() > jump {
             ideal.max(end)
         } else if error.abs() <= self.ticks(TOLERANCE_MS) {
@@ -255,7 +259,7 @@ impl JitterBuffer {
     /// Returns the part of `error` that one `step` corrects: up to 1 %, or 0.1 % of copied audio.
     fn slew(&self, error: i64, step: i64) -> i64 {
         let (tolerance_ms, divisor) = match self.treatment {
-            Treatment::Copied(Format::Opus) => (COPY_TOLERANCE_MS, 960),
+            Treatment::Copied(Codec::Opus) => (COPY_TOLERANCE_MS, 960),
             _ => (TOLERANCE_MS, 100),
         };
         let excess = (error.abs() - self.ticks(tolerance_ms)).max(0);

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::container::{Demuxer, Format, FormatError, Frame, Muxer};
+use crate::container::{
+    Codec, Demuxer, Edit, Format, FormatError, Frame, Muxer, TICKS_PER_MS, duration,
+};
 
 /// A longer gap between parts shrinks to this, in milliseconds. That bounds the silence that one call produces.
 const GAP_MS_MAX: u64 = 3_600_000;
@@ -53,7 +55,7 @@ pub struct Joiner {
     format: Format,
     /// The starts of all parts, in milliseconds since 1970.
     starts: Vec<u64>,
-    muxer: Box<dyn Muxer>,
+    muxer: Muxer,
     /// The start of the current part, and its reader.
     part: Option<(u64, Box<dyn Demuxer>)>,
     /// The ticks by which gaps have shrunk.
@@ -62,6 +64,8 @@ pub struct Joiner {
     missing: i64,
     /// Number of chunks that could not be read.
     pub damaged: u32,
+    /// Whether a part has video in another codec than the file, which is left out.
+    pub lacks_video: bool,
 }
 
 impl Joiner {
@@ -72,17 +76,16 @@ impl Joiner {
             .filter(|name| name.index == 0)
             .map(|name| name.start_ms)
             .collect();
-        let last = names.last()?;
-        let duration =
-            Duration::from_millis(last.start_ms - starts.first()? + u64::from(last.duration_ms));
+        starts.first()?;
         Some(Self {
             format,
             starts,
-            muxer: format.muxer(Some(duration)),
+            muxer: Muxer::new(format),
             part: None,
             skipped: 0,
             missing: 0,
             damaged: 0,
+            lacks_video: false,
         })
     }
 
@@ -93,21 +96,21 @@ impl Joiner {
 
     /// Returns the length of the file so far.
     pub fn duration(&self) -> Duration {
-        self.format.duration(self.muxer.end())
+        duration(self.muxer.end())
     }
 
     /// Returns the time between the parts so far, which no node has recorded.
     pub fn missing(&self) -> Duration {
-        self.format.duration(self.missing)
+        duration(self.missing)
     }
 
-    /// Returns the next bytes of the file. A damaged chunk is counted and left out.
+    /// Returns the next change of the file. A damaged chunk is counted and left out.
     ///
     /// # Errors
     /// The container cannot hold a frame.
-    pub fn add(&mut self, name: ChunkName, chunk: Bytes) -> Result<Vec<u8>, FormatError> {
+    pub fn add(&mut self, name: ChunkName, chunk: Bytes) -> Result<Edit, FormatError> {
         if name.index == 0 {
-            self.part = Some((name.start_ms, self.format.demuxer()));
+            self.part = Some((name.start_ms, self.format.container.demuxer()));
         }
         let part = self
             .part
@@ -115,33 +118,32 @@ impl Joiner {
             .filter(|(start_ms, _)| *start_ms == name.start_ms);
         let Some(frames) = part.and_then(|(_, demuxer)| demuxer.read(chunk).ok()) else {
             self.damaged += 1;
-            return Ok(Vec::new());
+            return Ok(Edit::default());
         };
-        let ticks = |ms: u64| ms as i64 * self.format.ticks_per_ms();
+        let ticks = |ms: u64| ms as i64 * TICKS_PER_MS;
         let offset = ticks(name.start_ms - self.start_ms());
         let next = self.starts.iter().find(|start| **start > name.start_ms);
         let length = next.map_or(i64::MAX, |next| ticks(next - name.start_ms));
-        let gap = frames.first().map_or(0, |first| {
-            offset.saturating_add(first.time) - self.muxer.end()
-        });
+        let gap = (frames.iter().map(|frame| frame.time).min())
+            .map_or(0, |first| offset.saturating_add(first) - self.muxer.end());
         if name.index == 0 {
             self.missing += (gap - self.skipped).max(0);
         }
         self.skipped = self.skipped.max(gap - ticks(GAP_MS_MAX));
         for frame in frames.into_iter().filter(|frame| frame.time < length) {
-            self.muxer.write(Frame {
-                time: (offset - self.skipped).saturating_add(frame.time),
-                ..frame
-            })?;
+            let is_video = frame.codec != Codec::Opus;
+            let time = (offset - self.skipped).saturating_add(frame.time);
+            let is_taken = self.muxer.write(Frame { time, ..frame });
+            self.lacks_video |= is_video && !is_taken;
         }
         self.muxer.take(false)
     }
 
-    /// Returns the last bytes of the file.
+    /// Returns the last changes of the file: its last frames, and its index.
     ///
     /// # Errors
     /// The container cannot hold a frame.
-    pub fn finish(&mut self) -> Result<Vec<u8>, FormatError> {
-        self.muxer.take(true)
+    pub fn finish(&mut self) -> Result<[Edit; 2], FormatError> {
+        Ok([self.muxer.take(true)?, self.muxer.finish()?])
     }
 }

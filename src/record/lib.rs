@@ -13,10 +13,10 @@ mod join;
 mod mixer;
 mod recorder;
 
-pub use container::{Format, FormatError};
+pub use container::{Codec, Container, Edit, Format, FormatError};
 pub use join::{ChunkName, Joiner};
 pub use mixer::{AudioCodec, Side};
-pub use recorder::{Chunk, Discards, Recorder, Source};
+pub use recorder::{Chunk, Discards, Media, Recorder, Source};
 
 #[cfg(test)]
 mod tests;

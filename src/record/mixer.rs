@@ -276,10 +276,6 @@ impl Mixer {
         }
         let mut packet = [0; PACKET_BYTES_MAX];
         let length = self.encoder.encode(&self.pcm, SAMPLES, &mut packet).ok()?;
-        Some(Frame {
-            time,
-            is_key: true,
-            data: Bytes::copy_from_slice(&packet[..length]),
-        })
+        Some(Frame::opus(time, Bytes::copy_from_slice(&packet[..length])))
     }
 }

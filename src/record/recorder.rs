@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_media::rtp::packet::Header;
 
-use crate::container::{Format, FormatError, Frame, Muxer, OPUS_FRAME, opus_samples};
+use crate::container::{
+    Codec, Edit, Format, FormatError, Frame, Muxer, OPUS_FRAME, TICKS_PER_MS, duration, ticks,
+};
 use crate::depacketizer::Depacketizer;
 use crate::jitter::{JitterBuffer, Moment, Packet, Treatment};
 use crate::mixer::{AudioCodec, CONCEAL_MAX, Input, Mixer, Side};
@@ -15,14 +17,20 @@ use crate::mixer::{AudioCodec, CONCEAL_MAX, Input, Mixer, Side};
 /// Audio waits longer only for a stream that is behind.
 const AUDIO_DELAY: Duration = Duration::from_millis(300);
 const VIDEO_DELAY: Duration = Duration::from_millis(600);
+/// A player can seek only to a key frame, and browsers send almost none by themselves.
+const KEY_FRAME_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum mean rate of video frames per second, because the index takes memory for each.
+const FRAME_RATE_MAX: i64 = 250;
+/// The bitrate at which several tracks of one publisher, or G.711, become Opus.
+const FALLBACK_BITRATE_BPS: u32 = 128_000;
 
-/// The next bytes of a part's file.
+/// The next change of a part's file.
 #[derive(Clone, Debug)]
 pub struct Chunk {
-    /// What to append. It may be empty in the last chunk.
-    pub bytes: Bytes,
-    /// What then replaces the file's beginning, where that is possible. Empty before the last chunk.
-    pub header: Vec<u8>,
+    /// The new frames. Only the last chunk may have none.
+    pub media: Edit,
+    /// What makes the part a finished file. It is empty before the last chunk, and a [`crate::Joiner`] must not get it.
+    pub index: Edit,
     /// When the part's first sample reached the node.
     pub start: Duration,
     /// The length of the part, with this chunk.
@@ -38,81 +46,122 @@ pub struct Discards {
     pub late: u64,
 }
 
+/// What a stream carries.
+#[derive(Clone, Copy, Debug)]
+pub enum Media {
+    /// Audio, with its channels in a mix.
+    Audio(AudioCodec, Side),
+    /// Video.
+    Video(Codec),
+}
+
 /// A stream that a [`Recorder`] takes.
 #[derive(Clone, Copy, Debug)]
 pub struct Source {
     /// The SSRC of its packets.
     pub ssrc: u32,
-    /// Its codec. Video ignores this.
-    pub codec: AudioCodec,
-    /// Its channels in a mix.
-    pub side: Side,
+    /// Its codec.
+    pub media: Media,
     /// Whether its track is muted. The file does not wait for such a stream.
     pub is_muted: bool,
 }
 
+enum Decoder {
+    Audio(Input),
+    Video(Depacketizer),
+}
+
 struct Stream {
     packets: JitterBuffer,
-    input: Input,
+    decoder: Decoder,
     is_muted: bool,
     has_ended: bool,
 }
 
-/// Writes a mix of audio streams, or one stream as it is.
+impl Stream {
+    const fn is_audio(&self) -> bool {
+        matches!(self.decoder, Decoder::Audio(_))
+    }
+}
+
+/// Converts a time of the file to the clock of a stream.
+const fn to_stream(codec: Codec, time: i64) -> i64 {
+    time * codec.ticks_per_ms() / TICKS_PER_MS
+}
+
+const fn to_file(codec: Codec, time: i64) -> i64 {
+    time * TICKS_PER_MS / codec.ticks_per_ms()
+}
+
+/// Writes audio streams as a mix or one as it is, and one video stream at a time.
 pub struct Recorder {
     format: Format,
     streams: BTreeMap<u32, Stream>,
     mixer: Option<Mixer>,
-    video: Depacketizer,
-    muxer: Box<dyn Muxer>,
+    muxer: Muxer,
     /// The time of the first frame, in ticks.
     start: Option<i64>,
     /// The time of the last call of [`Self::advance`], in ticks.
     now: i64,
     /// The time up to which audio is written, in ticks.
     written: i64,
+    video_frames: i64,
+    /// The time of the last key frame, or of the last periodic request for one, in ticks.
+    key_frame_at: i64,
     needs_key_frame: bool,
     discards: Discards,
 }
 
 impl Recorder {
-    /// Creates a recorder that copies the frames of one stream.
+    /// Creates a recorder that copies frames. It begins to mix when its audio is not one Opus stream.
     pub fn copying(format: Format) -> Self {
         Self {
             format,
             streams: BTreeMap::new(),
             mixer: None,
-            video: Depacketizer::default(),
-            muxer: format.muxer(None),
+            muxer: Muxer::new(format),
             start: None,
             now: 0,
             written: 0,
+            video_frames: 0,
+            key_frame_at: 0,
             needs_key_frame: false,
             discards: Discards::default(),
         }
     }
 
     /// Creates a recorder that mixes audio, and encodes it at about this bitrate.
-    pub fn mixing(bitrate_bps: u32) -> Self {
+    pub fn mixing(format: Format, bitrate_bps: u32) -> Self {
         Self {
             mixer: Some(Mixer::new(bitrate_bps)),
-            ..Self::copying(Format::Opus)
+            ..Self::copying(format)
         }
     }
 
     /// Replaces the streams. Waiting packets of the others are still recorded.
-    pub fn set_streams(&mut self, sources: impl IntoIterator<Item = Source>) {
+    pub fn set_streams(&mut self, sources: &[Source]) {
         self.streams
             .values_mut()
             .for_each(|stream| stream.has_ended = true);
-        let treatment = match self.mixer {
-            Some(_) => Treatment::Mixed,
-            None => Treatment::Copied(self.format),
-        };
+        let audio = Vec::from_iter(sources.iter().filter_map(|source| match source.media {
+            Media::Audio(codec, _) => Some(codec),
+            Media::Video(_) => None,
+        }));
+        if !matches!(audio[..], [] | [AudioCodec::Opus]) {
+            (self.mixer).get_or_insert_with(|| Mixer::new(FALLBACK_BITRATE_BPS));
+        }
         for source in sources {
+            let treatment = match source.media {
+                Media::Video(codec) => Treatment::Copied(codec),
+                _ if self.mixer.is_some() => Treatment::Mixed,
+                _ => Treatment::Copied(Codec::Opus),
+            };
             let stream = self.streams.entry(source.ssrc).or_insert_with(|| Stream {
-                packets: JitterBuffer::new(treatment, self.now),
-                input: Input::new(source.codec, source.side),
+                packets: JitterBuffer::new(treatment, to_stream(treatment.codec(), self.now)),
+                decoder: match source.media {
+                    Media::Audio(codec, side) => Decoder::Audio(Input::new(codec, side)),
+                    Media::Video(_) => Decoder::Video(Depacketizer::default()),
+                },
                 is_muted: false,
                 has_ended: false,
             });
@@ -128,18 +177,19 @@ impl Recorder {
             return;
         };
         let is_taken = self.streams.get_mut(&header.ssrc).is_some_and(|stream| {
-            let payload = packet.slice(header.payload);
-            stream.packets.push(Packet {
+            let mut packet = Packet {
                 sequence: header.sequence,
-                timestamp: header.timestamp.wrapping_mul(stream.input.scale()),
+                timestamp: header.timestamp,
                 marker: header.marker,
-                length: match self.format {
-                    Format::Opus => stream.input.samples(&payload),
-                    _ => 0,
-                },
-                payload,
-                time: self.format.ticks(arrived),
-            })
+                length: 0,
+                payload: packet.slice(header.payload),
+                time: to_stream(stream.packets.codec(), ticks(arrived)),
+            };
+            if let Decoder::Audio(input) = &stream.decoder {
+                packet.timestamp = packet.timestamp.wrapping_mul(input.scale());
+                packet.length = input.samples(&packet.payload);
+            }
+            stream.packets.push(packet)
         });
         self.discards.late += u64::from(!is_taken);
     }
@@ -149,13 +199,23 @@ impl Recorder {
     /// # Errors
     /// The container cannot hold a frame.
     pub fn advance(&mut self, now: Duration, is_last: bool) -> Result<Option<Chunk>, FormatError> {
-        self.now = self.format.ticks(now);
+        self.now = ticks(now);
         let until = self.place(is_last);
-        let end = match self.mixer {
-            Some(_) => self.mix(until)?,
-            None => self.copy(until)?,
-        };
-        if self.format == Format::Opus && self.start.is_some() {
+        let copied = self.copy(until);
+        let mixed =
+            (self.streams.values()).filter(|stream| self.mixer.is_some() && stream.is_audio());
+        let starts = mixed.filter_map(|stream| Some(stream.packets.span()?.0));
+        let first = starts
+            .filter(|time| *time < until)
+            .chain(copied.first().map(|frame| frame.time));
+        self.start = self.start.or(first.min());
+        let mut end = until;
+        if let Some(start) = self.start {
+            for frame in copied {
+                let time = frame.time - start;
+                self.discards.late += u64::from(!self.muxer.write(Frame { time, ..frame }));
+            }
+            end = self.mix(start, until).unwrap_or(until);
             self.written = self.written.max(end);
         }
         self.streams
@@ -165,23 +225,23 @@ impl Recorder {
         };
         // A room stays open for a while after its last track. That time is no part of the file.
         if !self.streams.is_empty() {
-            self.muxer.fill(end - start)?;
+            self.muxer.fill(end - start);
         }
-        let bytes = Bytes::from(self.muxer.take(is_last)?);
-        let header = if is_last {
-            self.muxer.final_header()?
+        let media = self.muxer.take(is_last)?;
+        let index = if is_last {
+            self.muxer.finish()?
         } else {
-            Vec::new()
+            Edit::default()
         };
-        Ok((is_last || !bytes.is_empty()).then(|| Chunk {
-            bytes,
-            header,
-            start: self.format.duration(start),
-            duration: self.format.duration(self.muxer.end()),
+        Ok((is_last || !media.bytes.is_empty()).then(|| Chunk {
+            media,
+            index,
+            start: duration(start),
+            duration: duration(self.muxer.end()),
         }))
     }
 
-    /// Returns whether video was dropped since the last call, and still waits for a key frame.
+    /// Returns whether video has dropped frames since the last call, or has had no key frame for 10 s.
     pub fn take_key_frame_request(&mut self) -> bool {
         std::mem::take(&mut self.needs_key_frame)
     }
@@ -193,53 +253,49 @@ impl Recorder {
 
     /// Places the waiting packets. Returns the time up to which the file can be written.
     fn place(&mut self, is_last: bool) -> i64 {
-        let is_audio = self.format == Format::Opus;
-        let delay = if is_audio { AUDIO_DELAY } else { VIDEO_DELAY };
-        let reordered_until = self.now - self.format.ticks(delay);
+        let due = |has_video| self.now - ticks(if has_video { VIDEO_DELAY } else { AUDIO_DELAY });
         for stream in self.streams.values_mut() {
+            let codec = stream.packets.codec();
             self.discards.late += stream.packets.place(Moment {
-                now: self.now,
-                reordered_until,
-                written: self.written,
+                now: to_stream(codec, self.now),
+                reordered_until: to_stream(codec, due(!stream.is_audio())),
+                // Only audio has gaps filled, so video may follow later.
+                written: if stream.is_audio() { self.written } else { 0 },
                 is_last: is_last || stream.has_ended,
             });
         }
         let streams = self.streams.values();
         if is_last {
-            let ends = streams.filter_map(|stream| Some(stream.packets.span()?.1));
-            return ends.fold(self.now, i64::max);
+            let end = |stream: &Stream| {
+                Some(to_file(stream.packets.codec(), stream.packets.span()?.1) + 1)
+            };
+            return streams.filter_map(end).fold(self.now, i64::max);
         }
-        let due = match self.mixer {
-            Some(_) => reordered_until - CONCEAL_MAX - OPUS_FRAME,
-            None => reordered_until,
+        let lookahead = if self.mixer.is_some() {
+            CONCEAL_MAX + OPUS_FRAME
+        } else {
+            0
         };
         streams
-            .filter(|stream| is_audio && !stream.has_ended && !stream.is_muted)
+            .filter(|stream| stream.is_audio() && !stream.has_ended && !stream.is_muted)
             .filter_map(|stream| stream.packets.complete_until(self.now))
-            .fold(due, |until, complete| until.min(complete - OPUS_FRAME))
+            .fold(due(self.format.has_video) - lookahead, |until, complete| {
+                until.min(complete - OPUS_FRAME)
+            })
     }
 
-    /// Mixes the frames that begin before `until`, and returns their end.
-    fn mix(&mut self, until: i64) -> Result<i64, FormatError> {
-        let first = || {
-            self.streams
-                .values()
-                .filter_map(|stream| Some(stream.packets.span()?.0))
-                .min()
-                .filter(|time| *time < until)
-        };
-        self.start = self.start.or_else(first);
-        let (Some(mixer), Some(start)) = (&mut self.mixer, self.start) else {
-            return Ok(until);
-        };
-        mixer.time = mixer.time.max(start);
+    /// Mixes the frames that begin before `until`, and returns their end. Returns `None` without a mixer.
+    fn mix(&mut self, start: i64, until: i64) -> Option<i64> {
+        let mixer = self.mixer.as_mut()?;
+        mixer.time = mixer.time.max(start).max(self.written);
         while mixer.time < until {
             for stream in self.streams.values_mut() {
-                while let Some((packet, follows_loss)) =
-                    stream.packets.pop(mixer.time + OPUS_FRAME + CONCEAL_MAX)
+                while let Decoder::Audio(input) = &mut stream.decoder
+                    && let Some((packet, follows_loss)) =
+                        stream.packets.pop(mixer.time + OPUS_FRAME + CONCEAL_MAX)
                 {
                     if !packet.payload.is_empty() {
-                        match mixer.add(&mut stream.input, &packet, follows_loss) {
+                        match mixer.add(input, &packet, follows_loss) {
                             Some(is_in_time) => self.discards.late += u64::from(!is_in_time),
                             None => self.discards.malformed += 1,
                         }
@@ -247,42 +303,52 @@ impl Recorder {
                 }
             }
             if let Some(frame) = mixer.encode() {
-                self.muxer.write(Frame {
-                    time: frame.time - start,
-                    ..frame
-                })?;
+                let time = frame.time - start;
+                self.muxer.write(Frame { time, ..frame });
             }
         }
-        Ok(mixer.time)
+        Some(mixer.time)
     }
 
-    /// Copies the frames that begin before `until`, and returns that time.
-    fn copy(&mut self, until: i64) -> Result<i64, FormatError> {
+    /// Returns the frames that are not mixed and begin before `until`, in order.
+    fn copy(&mut self, until: i64) -> Vec<Frame> {
+        let mut frames = Vec::new();
+        let video_frames_max = FRAME_RATE_MAX * (duration(self.now).as_secs() as i64 + 1);
         for stream in self.streams.values_mut() {
-            while let Some((packet, follows_loss)) = stream.packets.pop(until) {
-                let frame = if self.format == Format::Opus {
-                    (opus_samples(&packet.payload) > 0).then_some(Frame {
-                        time: packet.time,
-                        is_key: true,
-                        data: packet.payload,
-                    })
-                } else {
-                    let ends_frame = packet.marker;
-                    let frame = self.video.push(self.format, packet, follows_loss);
-                    if ends_frame {
-                        self.needs_key_frame = !self.video.is_decodable;
-                    }
-                    frame
+            let codec = stream.packets.codec();
+            while !(stream.is_audio() && self.mixer.is_some())
+                && let Some((packet, follows_loss)) = stream.packets.pop(to_stream(codec, until))
+            {
+                let Decoder::Video(video) = &mut stream.decoder else {
+                    frames.extend(
+                        (packet.length > 0).then(|| Frame::opus(packet.time, packet.payload)),
+                    );
+                    continue;
                 };
-                if let Some(frame) = frame {
-                    let time = frame.time - *self.start.get_or_insert(frame.time);
-                    let end = self.muxer.end();
-                    self.muxer.write(Frame { time, ..frame })?;
-                    let is_left_out = self.format == Format::Opus && self.muxer.end() == end;
-                    self.discards.late += u64::from(is_left_out);
+                let ends_frame = packet.marker;
+                let is_too_fast = self.video_frames >= video_frames_max;
+                self.discards.late += u64::from(is_too_fast);
+                if is_too_fast {
+                    *video = Depacketizer::default();
+                } else if let Some(frame) = video.push(codec, packet, follows_loss) {
+                    let time = to_file(codec, frame.time);
+                    self.video_frames += 1;
+                    if frame.is_key {
+                        self.key_frame_at = time;
+                    }
+                    frames.push(Frame { time, ..frame });
+                }
+                if ends_frame {
+                    self.needs_key_frame = !video.is_decodable;
                 }
             }
         }
-        Ok(until)
+        let has_video = frames.iter().any(|frame| frame.codec != Codec::Opus);
+        if has_video && self.now >= self.key_frame_at + ticks(KEY_FRAME_INTERVAL) {
+            self.key_frame_at = self.now;
+            self.needs_key_frame = true;
+        }
+        frames.sort_by_key(|frame| frame.time);
+        frames
     }
 }

@@ -6,9 +6,24 @@ use bytes::Bytes;
 use opus_rs::{Application, OpusDecoder, OpusEncoder};
 
 use crate::container::Frame;
-use crate::{AudioCodec, Chunk, ChunkName, Format, Joiner, Recorder, Side, Source};
+use crate::{
+    AudioCodec, Chunk, ChunkName, Codec, Container, Edit, Format, Joiner, Media, Recorder, Side,
+    Source,
+};
 
 mod delay;
+mod files;
+
+const OGG: Format = Format {
+    container: Container::Ogg,
+    has_audio: true,
+    has_video: false,
+};
+const VP8: Format = Format {
+    container: Container::WebM,
+    has_audio: false,
+    has_video: true,
+};
 
 /// An RTP packet and its arrival, in milliseconds.
 type Arrival = (f64, Bytes);
@@ -70,21 +85,24 @@ fn beeps(
 const fn source(ssrc: u32, side: Side) -> Source {
     Source {
         ssrc,
-        codec: AudioCodec::Opus,
-        side,
+        media: Media::Audio(AudioCodec::Opus, side),
         is_muted: false,
     }
 }
 
 fn dual_channel() -> Recorder {
-    let mut recorder = Recorder::mixing(128_000);
-    recorder.set_streams([source(1, Side::Left), source(2, Side::Right)]);
+    let mut recorder = Recorder::mixing(OGG, 128_000);
+    recorder.set_streams(&[source(1, Side::Left), source(2, Side::Right)]);
     recorder
 }
 
 fn copying(format: Format) -> Recorder {
     let mut recorder = Recorder::copying(format);
-    recorder.set_streams([source(1, Side::Both)]);
+    let mut source = source(1, Side::Both);
+    if format.has_video {
+        source.media = Media::Video(Codec::Vp8);
+    }
+    recorder.set_streams(&[source]);
     recorder
 }
 
@@ -106,11 +124,11 @@ fn record(recorder: &mut Recorder, mut packets: Vec<Arrival>, seconds: u64) -> V
 }
 
 fn frames(format: Format, chunks: &[Chunk]) -> Vec<Frame> {
-    let mut demuxer = format.demuxer();
+    let mut demuxer = format.container.demuxer();
     chunks
         .iter()
-        .filter(|chunk| !chunk.bytes.is_empty())
-        .flat_map(|chunk| demuxer.read(chunk.bytes.clone()).expect("valid"))
+        .filter(|chunk| !chunk.media.bytes.is_empty())
+        .flat_map(|chunk| demuxer.read(chunk.media.bytes.clone()).expect("valid"))
         .collect()
 }
 
@@ -169,7 +187,7 @@ fn channels_stay_together_for_ten_minutes_with_drift_jitter_and_loss() {
         .filter(|(_, index)| index % 30 != 5);
     let arriving = arriving.map(|((at, packet), index)| (at + f64::from(index * 37 % 61), packet));
     let chunks = record(&mut dual_channel(), arriving.collect(), 600);
-    let found = tones(&frames(Format::Opus, &chunks));
+    let found = tones(&frames(OGG, &chunks));
     assert_beeps(&found[0], left);
     assert_beeps(&found[1], right);
     assert_eq!(
@@ -181,9 +199,9 @@ fn channels_stay_together_for_ten_minutes_with_drift_jitter_and_loss() {
 #[test]
 fn sender_clock_that_pauses_or_jumps_loses_nothing() {
     for clock in [|at| at * 0.2, |at| at * 1000.0, |at| 5000.0 - at * 1000.0] {
-        for mut recorder in [dual_channel(), copying(Format::Opus)] {
+        for mut recorder in [dual_channel(), copying(OGG)] {
             let chunks = record(&mut recorder, beeps(1, 0..4, clock), 5);
-            assert_beeps(&tones(&frames(Format::Opus, &chunks))[0], 0..4);
+            assert_beeps(&tones(&frames(OGG, &chunks))[0], 0..4);
         }
     }
 }
@@ -199,7 +217,7 @@ fn continuous_audio_with_a_drifting_clock_has_no_gap() {
             )
         });
         let [left, right] = tones(&frames(
-            Format::Opus,
+            OGG,
             &record(&mut dual_channel(), packets.collect(), 22),
         ));
         assert!(
@@ -218,7 +236,7 @@ fn malformed_and_repeated_packets_cost_only_themselves() {
     packets.push((500.0, rtp(2, 0, 0, false, &[0xf9, 1, 2, 3])));
     let mut recorder = dual_channel();
     assert_beeps(
-        &tones(&frames(Format::Opus, &record(&mut recorder, packets, 4)))[0],
+        &tones(&frames(OGG, &record(&mut recorder, packets, 4)))[0],
         0..3,
     );
     assert_eq!(
@@ -232,9 +250,9 @@ fn malformed_and_repeated_packets_cost_only_themselves() {
 
 #[test]
 fn g711_keeps_its_length() {
-    let mut recorder = Recorder::mixing(128_000);
-    recorder.set_streams([Source {
-        codec: AudioCodec::Pcmu,
+    let mut recorder = Recorder::copying(OGG);
+    recorder.set_streams(&[Source {
+        media: Media::Audio(AudioCodec::Pcmu, Side::Both),
         ..source(1, Side::Both)
     }]);
     let square = [[0x90; 8], [0x10; 8]].concat().repeat(10);
@@ -244,15 +262,22 @@ fn g711_keeps_its_length() {
             rtp(1, index as u16, index * 160, false, &square),
         )
     });
-    for channel in tones(&frames(
-        Format::Opus,
-        &record(&mut recorder, packets.collect(), 1),
-    )) {
+    for channel in tones(&frames(OGG, &record(&mut recorder, packets.collect(), 1))) {
         assert_beeps(&channel, [0]);
     }
 }
 
+fn edit(file: &mut Vec<u8>, edit: &Edit) {
+    file.extend(&edit.bytes);
+    file[..edit.header.len()].copy_from_slice(&edit.header);
+}
+
 fn join(format: Format, parts: &[(u64, Vec<Chunk>)]) -> Vec<Frame> {
+    let file = joined_file(format, parts);
+    format.container.demuxer().read(file.into()).expect("valid")
+}
+
+fn joined_file(format: Format, parts: &[(u64, Vec<Chunk>)]) -> Vec<u8> {
     let stored = parts.iter().flat_map(|(start_ms, chunks)| {
         chunks.iter().zip(0..).map(|(chunk, index)| {
             (
@@ -270,18 +295,25 @@ fn join(format: Format, parts: &[(u64, Vec<Chunk>)]) -> Vec<Frame> {
         .filter_map(|(name, _)| ChunkName::parse(&name.to_string()))
         .collect();
     let mut joiner = Joiner::new(format, &names).expect("a part");
-    let mut bytes: Vec<_> = stored
-        .flat_map(|(name, chunk)| joiner.add(name, chunk.bytes.clone()).expect("valid"))
-        .collect();
-    bytes.extend(joiner.finish().expect("valid"));
-    format.demuxer().read(bytes.into()).expect("valid")
+    let mut file = Vec::new();
+    for (name, chunk) in stored {
+        edit(
+            &mut file,
+            &joiner.add(name, chunk.media.bytes.clone()).expect("valid"),
+        );
+    }
+    for last in joiner.finish().expect("valid") {
+        edit(&mut file, &last);
+    }
+    assert_eq!(joiner.damaged, 0);
+    file
 }
 
 #[test]
 fn joined_parts_keep_their_times_and_the_later_one_wins() {
     let part = |ssrc| record(&mut dual_channel(), beeps(ssrc, 0..3, |at| at), 3);
     let [left, right] = tones(&join(
-        Format::Opus,
+        OGG,
         &[(9000, part(1)), (11_000, part(2)), (17_000, part(1))],
     ));
     assert_beeps(&left, [0, 1, 8, 9, 10]);
@@ -313,13 +345,13 @@ fn video_continues_at_the_key_frame_after_a_loss() {
             )
         }))
     };
-    let mut recorder = copying(Format::Vp8);
+    let mut recorder = copying(VP8);
     let first = record(&mut recorder, packets(5), 1);
     assert!(recorder.take_key_frame_request());
-    let second = record(&mut copying(Format::Vp8), packets(8), 1);
-    let joined = join(Format::Vp8, &[(0, first), (60_000, second)]);
+    let second = record(&mut copying(VP8), packets(8), 1);
+    let joined = join(VP8, &[(0, first), (60_000, second)]);
     assert_eq!(
-        Vec::from_iter(joined.iter().map(|frame| (frame.time / 90, frame.is_key))),
+        Vec::from_iter(joined.iter().map(|frame| (frame.time / 48, frame.is_key))),
         [
             (0, true),
             (100, false),

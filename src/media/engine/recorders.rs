@@ -84,7 +84,7 @@ impl Engine {
                 };
                 self.router.subscribe(now, peer, &stream.track, settings);
             }
-            if needs_key_frames {
+            if needs_key_frames && stream.kind == Kind::Video {
                 let mut pli = [0; 12];
                 Writer::new(&mut pli).pli(0, stream.ssrc);
                 let mut wire =

@@ -11,10 +11,8 @@ use flotilla_model::id::{TrackSid, UnixMillis};
 use flotilla_model::operation::Stage;
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
-use flotilla_record::{AudioCodec, Recorder, Side, Source};
-use flotilla_signal::api::egress::recording::{
-    BITRATE_BPS, Change, Content, Course, Progress, course,
-};
+use flotilla_record::{AudioCodec, Codec, Media, Recorder, Side, Source};
+use flotilla_signal::api::egress::recording::{Change, Content, Course, Progress, course};
 use flotilla_signal::api::{ApiError, Code};
 use flotilla_signal::media::Target;
 use tokio::sync::{Semaphore, mpsc};
@@ -81,15 +79,8 @@ impl<'a> Capture<'a> {
         let operation = egress.active(&egress.node.runner.state())?.clone();
         let shards = egress.node.shards.upgrade()?;
         let (queue, packets) = mpsc::channel(PACKETS_MAX);
-        let recorder = match (
-            &output.plan.content,
-            output
-                .track
-                .as_ref()
-                .and_then(|track| AudioCodec::from_mime(&track.mime)),
-        ) {
-            (Content::Mix(_, bitrate_bps), _) => Recorder::mixing(*bitrate_bps),
-            (_, Some(AudioCodec::Pcmu | AudioCodec::Pcma)) => Recorder::mixing(BITRATE_BPS),
+        let recorder = match output.plan.content {
+            Content::Mix(_, bitrate_bps) => Recorder::mixing(output.format, bitrate_bps),
             _ => Recorder::copying(output.format),
         };
         let wall = egress.node.group().time();
@@ -224,8 +215,10 @@ impl<'a> Capture<'a> {
             );
             inputs.push(Source {
                 ssrc: stream.ssrc,
-                codec: codec.unwrap_or(AudioCodec::Opus),
-                side,
+                media: match Codec::of_video(mime) {
+                    Some(codec) => Media::Video(codec),
+                    None => Media::Audio(codec.unwrap_or(AudioCodec::Opus), side),
+                },
                 is_muted: track.muted,
             });
             self.subscriptions.streams.push(stream);
@@ -233,7 +226,7 @@ impl<'a> Capture<'a> {
         let announced = room.tracks().filter(|(_, track)| track.announced);
         self.announced = announced.map(|(_, track)| track.sid.clone()).collect();
         if let Some(recorder) = &mut self.recorder {
-            recorder.set_streams(inputs);
+            recorder.set_streams(&inputs);
         }
         Ok(())
     }
@@ -276,12 +269,12 @@ impl<'a> Capture<'a> {
         }
         self.subscriptions.needs_key_frames = recorder.take_key_frame_request();
         if let Some(chunk) = chunk.map_err(internal)? {
-            self.progress.bytes += chunk.bytes.len() as u64;
+            self.progress.bytes += chunk.media.bytes.len() as u64;
             self.progress.duration = chunk.duration;
             let space = self
                 .queued_bytes
                 .clone()
-                .try_acquire_many_owned(chunk.bytes.len() as u32);
+                .try_acquire_many_owned(chunk.media.bytes.len() as u32);
             let _space = space.map_err(|_| ApiError::new(Code::Unavailable, "the store or disk is down or too slow: the recording has ended with 32 MiB waiting"))?;
             // A writer that has failed reports that itself.
             let _ = self.chunks.send(Queued {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use flotilla_model::id::UnixMillis;
 use flotilla_model::operation::Stage;
 use flotilla_model::recording::RecordedTrack;
-use flotilla_record::{Chunk, ChunkName, Format, Joiner};
+use flotilla_record::{Chunk, ChunkName, Container, Edit, Format, Joiner};
 use flotilla_signal::api::egress::recording::{self, Change, FileInfo, Plan};
 use flotilla_signal::api::{ApiError, Code};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -81,9 +81,12 @@ impl Output {
             .as_ref()
             .map(|store| Bucket::new(egress.clone(), store, &temporary))
             .transpose()?;
-        let format = track
-            .as_ref()
-            .map_or(Format::Opus, |track| Format::from_mime(&track.mime));
+        let layout = plan.layout(track.as_ref());
+        let format = Format {
+            container: Container::from_extension(layout.extension),
+            has_audio: layout.has_audio,
+            has_video: layout.has_video,
+        };
         Ok(Self {
             egress,
             plan,
@@ -168,15 +171,13 @@ impl Output {
                 filename,
                 start,
                 chunk.duration,
-                offset + chunk.bytes.len() as u64,
+                offset + (chunk.media.bytes.len() + chunk.index.bytes.len()) as u64,
                 path.display().to_string(),
             );
             let file = file.clone();
             let append = move |_: &Path| {
-                // A full disk must not leave half a chunk.
-                file.write_all_at(&chunk.bytes, offset)
-                    .inspect_err(|_| _ = file.set_len(offset))?;
-                file.write_all_at(&chunk.header, 0)
+                let end = edit_file(&file, offset, &chunk.media)?;
+                edit_file(&file, end, &chunk.index)
             };
             if let Err(error) = on_disk(&path, append).await {
                 break Err(error);
@@ -201,22 +202,29 @@ impl Output {
 
     async fn write_chunks(&self, bucket: &Bucket, mut queue: Queue) -> Result<(), ApiError> {
         let mut index = 0;
-        let mut first = None;
+        let mut first = None::<(ChunkName, bytes::Bytes)>;
         while let Some(Queued {
             chunk,
             start,
             _space,
         }) = queue.recv().await
-            && !chunk.bytes.is_empty()
+            && !chunk.media.bytes.is_empty()
         {
             let name = ChunkName {
                 start_ms: start.0,
                 index,
                 duration_ms: chunk.duration.as_millis() as u32,
             };
-            bucket.put_chunk(name, chunk.bytes.clone()).await?;
+            let Edit { bytes, header } = chunk.media;
+            if let Some((name, beginning)) = &mut first
+                && !header.is_empty()
+            {
+                *beginning = [&header, &beginning[header.len()..]].concat().into();
+                bucket.put_chunk(*name, beginning.clone()).await?;
+            }
+            bucket.put_chunk(name, bytes.clone()).await?;
             if index == 0 {
-                first = Some((name, chunk.bytes));
+                first = Some((name, bytes));
                 self.report_start(&self.filename, start, String::new());
             }
             index += 1;
@@ -273,7 +281,7 @@ impl Output {
         filename: &str,
         mut queue: Queue,
     ) -> Result<(), ApiError> {
-        let mut upload = bucket.upload(filename, self.format.content_type())?;
+        let mut upload = bucket.upload(filename, self.format.container.content_type())?;
         // This shows wrong credentials at once.
         upload.begin().await?;
         tracing::warn!(
@@ -289,7 +297,8 @@ impl Output {
             if times.replace((start, chunk.duration)).is_none() {
                 self.report_start(filename, start, String::new());
             }
-            upload.write(&chunk.bytes).await?;
+            upload.edit(&chunk.media).await?;
+            upload.edit(&chunk.index).await?;
         }
         match times {
             Some((start, duration)) => self.complete(upload, filename, start, duration).await,
@@ -383,20 +392,27 @@ impl Output {
         let Some(mut joiner) = Joiner::new(self.format, names) else {
             return Ok(());
         };
-        let mut upload = bucket.upload(filename, self.format.content_type())?;
+        let mut upload = bucket.upload(filename, self.format.container.content_type())?;
         let mut chunks = stream::iter(names.to_vec())
             .map(|name| async move { Ok::<_, ApiError>((name, bucket.get_chunk(name).await?)) })
             .buffered(REQUESTS_MAX);
         while let Some((name, chunk)) = chunks.try_next().await? {
-            let bytes;
-            (bytes, joiner) = self
+            let edit;
+            (edit, joiner) = self
                 .egress
                 .node
                 .compute(move || (joiner.add(name, chunk), joiner))
                 .await?;
-            upload.write(&bytes.map_err(internal)?).await?;
+            upload.edit(&edit.map_err(internal)?).await?;
         }
-        upload.write(&joiner.finish().map_err(internal)?).await?;
+        let (last, joiner) = (self.egress.node.compute(move || (joiner.finish(), joiner))).await?;
+        for edit in last.map_err(internal)? {
+            upload.edit(&edit).await?;
+        }
+        if joiner.lacks_video {
+            let text = "the file lacks video in another codec than its first";
+            self.egress.report(Change::Warn(text.to_owned()));
+        }
         self.egress.report(Change::Gap(joiner.missing()));
         if joiner.damaged > 0 {
             self.egress.report(Change::Warn(format!(
@@ -412,6 +428,19 @@ impl Output {
         )
         .await
     }
+}
+
+/// Changes a file of this size, and returns its new size.
+fn edit_file(file: &File, size: u64, edit: &Edit) -> io::Result<u64> {
+    // A full disk must not leave half a chunk.
+    file.write_all_at(&edit.bytes, size)
+        .inspect_err(|_| _ = file.set_len(size))?;
+    // The final header must not reach the disk before the index to which it refers.
+    if !edit.header.is_empty() {
+        file.sync_data()?;
+    }
+    file.write_all_at(&edit.header, 0)?;
+    Ok(size + edit.bytes.len() as u64)
 }
 
 /// Creates a file with its folders, for the node's user and group only. It replaces an earlier one.

@@ -1,11 +1,12 @@
 //! One recording's access to S3, GCS or Azure. It repeats failed requests, and reports an outage in `EgressInfo`.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_record::ChunkName;
+use flotilla_record::{ChunkName, Edit};
 use flotilla_signal::api::egress::recording::{Change, S3Upload, Store};
 use flotilla_signal::api::{ApiError, Code};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -368,7 +369,9 @@ pub(super) struct Upload<'a> {
     key: Path,
     options: PutOptions,
     id: Option<MultipartId>,
+    /// The parts after the first.
     parts: Vec<PartId>,
+    /// The first part, and what follows `parts`. The first part is sent last, because its header changes.
     buffer: Vec<u8>,
 }
 
@@ -407,34 +410,43 @@ impl Upload<'_> {
 
     pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), ApiError> {
         self.buffer.extend_from_slice(bytes);
-        while self.buffer.len() > PART_BYTES {
-            self.put_part(PART_BYTES).await?;
+        while self.buffer.len() > 2 * PART_BYTES {
+            let part = self
+                .put_part(self.parts.len() + 1, PART_BYTES..2 * PART_BYTES)
+                .await?;
+            self.parts.push(part);
         }
         Ok(())
     }
 
-    async fn put_part(&mut self, length: usize) -> Result<(), ApiError> {
-        let id = self.begin().await?;
-        let rest = self.buffer.split_off(length);
-        let bytes = Bytes::from(std::mem::replace(&mut self.buffer, rest));
-        let part = self
-            .bucket
-            .repeat(|| {
-                self.bucket
-                    .objects
-                    .put_part(&self.key, &id, self.parts.len(), bytes.clone().into())
-            })
-            .await?;
-        self.parts.push(part);
+    pub(super) async fn edit(&mut self, edit: &Edit) -> Result<(), ApiError> {
+        self.write(&edit.bytes).await?;
+        self.buffer[..edit.header.len()].copy_from_slice(&edit.header);
         Ok(())
+    }
+
+    /// Sends a range of the buffer, and removes it.
+    async fn put_part(&mut self, index: usize, range: Range<usize>) -> Result<PartId, ApiError> {
+        let id = self.begin().await?;
+        let bytes = Bytes::copy_from_slice(&self.buffer[range.clone()]);
+        self.buffer.drain(range);
+        let put = || (self.bucket.objects).put_part(&self.key, &id, index, bytes.clone().into());
+        Ok(self.bucket.repeat(put).await?)
     }
 
     /// Returns the object's size and location.
     pub(super) async fn complete(mut self) -> Result<(u64, String), ApiError> {
         let bucket = self.bucket;
         let size = self.parts.len() * PART_BYTES + self.buffer.len();
-        if let Some(id) = self.id.clone() {
-            self.put_part(self.buffer.len()).await?;
+        // A small file is one request, like a worker's. A bucket may permit no more.
+        if size > PART_BYTES {
+            let id = self.begin().await?;
+            let last = self
+                .put_part(self.parts.len() + 1, PART_BYTES..self.buffer.len())
+                .await?;
+            let first = self.put_part(0, 0..PART_BYTES).await?;
+            self.parts.insert(0, first);
+            self.parts.push(last);
             bucket
                 .repeat(|| {
                     bucket

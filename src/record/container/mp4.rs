@@ -1,144 +1,230 @@
-//! Fragmented MP4 with one H.264 track. Key frames keep their parameter sets, so the size may change.
+//! MP4 that is fragmented while it grows. Key frames keep their parameter sets, so the size may change.
+//!
+//! The finished file has one `mdat` box around all fragments, and a `moov` box with all samples after it.
 
 use std::num::NonZeroU32;
 
 use bytes::Bytes;
 use shiguredo_mp4::TrackKind;
-use shiguredo_mp4::bitstream::h264::{self, H264SampleEntryConfig, LengthSize};
+use shiguredo_mp4::bitstream::opus::{ChannelCount, OpusSampleEntryConfig, build_opus_box};
 use shiguredo_mp4::boxes::SampleEntry;
 use shiguredo_mp4::demux::Fmp4SegmentDemuxer;
-use shiguredo_mp4::mux::{Fmp4SegmentMuxer, Sample};
+use shiguredo_mp4::mux::{Fmp4SegmentMuxer, Mp4FileMuxer, Sample};
 
-use super::{Demuxer, FormatError, Frame, Muxer, invalid};
+use super::{
+    Codec, Demuxer, Edit, FormatError, Frame, PRE_SKIP, TICKS_PER_MS, invalid, opus_samples, video,
+};
 
-const TIMESCALE: NonZeroU32 = NonZeroU32::new(90_000).expect("not zero");
-/// The duration of a file's last frame: a thirtieth of a second.
-const LAST_TICKS: i64 = 3000;
-const FRAME_TICKS_MIN: i64 = 90;
-
-/// Returns the track's description if `data` has an IDR slice, an SPS and a PPS.
-pub(super) fn sample_entry(data: &[u8]) -> Option<SampleEntry> {
-    let length_size = LengthSize::FourBytes;
-    let units = h264::parse_length_prefixed_nal_units(data, length_size).ok()?;
-    let find = |kind: u8| {
-        units
-            .iter()
-            .map(|unit| unit.data)
-            .find(|unit| unit.first().is_some_and(|header| header & 0x1f == kind))
-    };
-    find(5)?;
-    h264::build_avc1_box(
-        &[find(7)?.to_vec()],
-        &[find(8)?.to_vec()],
-        &H264SampleEntryConfig { length_size },
-    )
-    .ok()
-    .map(SampleEntry::Avc1)
-}
+const AUDIO_TIMESCALE: NonZeroU32 = NonZeroU32::new(48_000).expect("not zero");
+const VIDEO_TIMESCALE: NonZeroU32 = NonZeroU32::new(90_000).expect("not zero");
+/// The least duration of a file's last video frame: a thirtieth of a second.
+const LAST_TICKS: i64 = 1600;
+/// A `free` box pads the header of a file with two tracks to this length, so that the second fits in later.
+const HEADER_BYTES: usize = 2560;
 
 pub(super) struct Writer {
-    muxer: Fmp4SegmentMuxer,
-    /// The last frame, whose duration is not known yet.
+    fragments: Fmp4SegmentMuxer,
+    index: Mp4FileMuxer,
+    has_two_tracks: bool,
+    /// The last video frame, whose duration is not known yet.
     last: Option<Frame>,
-    samples: Vec<Sample>,
-    data: Vec<u8>,
-    end: i64,
+    /// The end of the video before it, in its timescale.
+    video_end: i64,
+    size: u64,
 }
 
 impl Writer {
-    pub(super) fn new() -> Self {
-        let muxer = Fmp4SegmentMuxer::new().expect("the default options are valid");
+    pub(super) fn new(has_two_tracks: bool) -> Self {
         Self {
-            muxer,
+            fragments: Fmp4SegmentMuxer::new().expect("the default options are valid"),
+            index: Mp4FileMuxer::new().expect("the default options are valid"),
+            has_two_tracks,
             last: None,
-            samples: Vec::new(),
-            data: Vec::new(),
-            end: 0,
+            video_end: 0,
+            size: 0,
         }
     }
 
-    fn write_last(&mut self, until: i64) {
-        if let Some(frame) = self.last.take() {
-            let duration = (until - self.end).clamp(FRAME_TICKS_MIN, i32::MAX.into());
-            self.samples.push(Sample {
-                track_kind: TrackKind::Video,
-                sample_entry: if self.end == 0 {
-                    sample_entry(&frame.data)
+    /// Returns the sample of the last video frame. The first one lasts from the file's start.
+    fn video_sample(&mut self, until: i64) -> Option<(Sample, Bytes)> {
+        let frame = self.last.take()?;
+        let until = until * i64::from(VIDEO_TIMESCALE.get()) / i64::from(AUDIO_TIMESCALE.get());
+        let duration = (until - self.video_end).clamp(1, i32::MAX.into());
+        let sample = Sample {
+            track_kind: TrackKind::Video,
+            sample_entry: match self.video_end {
+                0 => video::describe(frame.codec, &frame.data)?.entry,
+                _ => None,
+            },
+            timescale: VIDEO_TIMESCALE,
+            duration: duration as u32,
+            ..sample_of(&frame)
+        };
+        self.video_end += duration;
+        Some((sample, frame.data))
+    }
+
+    fn header(&self) -> Result<Vec<u8>, FormatError> {
+        let mut header = self.fragments.init_segment_bytes().map_err(invalid)?;
+        if self.has_two_tracks {
+            let free = HEADER_BYTES
+                .checked_sub(header.len())
+                .filter(|free| *free >= 8);
+            header.extend((free.ok_or_else(|| invalid("a large header"))? as u32).to_be_bytes());
+            header.extend(b"free");
+            header.resize(HEADER_BYTES, 0);
+        }
+        Ok(header)
+    }
+}
+
+/// Returns the sample that `frame` is as audio.
+fn sample_of(frame: &Frame) -> Sample {
+    let config = OpusSampleEntryConfig {
+        channel_count: ChannelCount::Stereo,
+        pre_skip: PRE_SKIP,
+        input_sample_rate: AUDIO_TIMESCALE.get(),
+        output_gain: 0,
+    };
+    Sample {
+        track_kind: TrackKind::Audio,
+        sample_entry: (frame.time == 0).then(|| SampleEntry::Opus(build_opus_box(&config))),
+        keyframe: frame.is_key,
+        timescale: AUDIO_TIMESCALE,
+        duration: opus_samples(&frame.data) as u32,
+        composition_time_offset: None,
+        data_offset: 0,
+        data_size: frame.data.len(),
+    }
+}
+
+impl super::Writer for Writer {
+    fn write(&mut self, frames: Vec<Frame>, end: Option<i64>) -> Result<Edit, FormatError> {
+        let mut parts = Vec::new();
+        for frame in frames {
+            if frame.codec == Codec::Opus {
+                parts.push((sample_of(&frame), frame.data));
+            } else {
+                parts.extend(self.video_sample(frame.time));
+                self.last = Some(frame);
+            }
+        }
+        if let Some((end, last)) = end.zip(self.last.as_ref()) {
+            parts.extend(self.video_sample(end.max(last.time + LAST_TICKS)));
+        }
+        if parts.is_empty() {
+            return Ok(Edit::default());
+        }
+        // In a fragment, the data of a track is contiguous.
+        parts.sort_by_key(|(sample, _)| sample.track_kind == TrackKind::Audio);
+        let mut data = Vec::new();
+        let samples = Vec::from_iter(parts.into_iter().map(|(sample, bytes)| {
+            let data_offset = data.len() as u64;
+            data.extend_from_slice(&bytes);
+            Sample {
+                data_offset,
+                ..sample
+            }
+        }));
+        let fragment = (self.fragments.create_media_segment_metadata(&samples)).map_err(invalid)?;
+        let mut header = Vec::new();
+        if samples.iter().any(|sample| sample.sample_entry.is_some()) {
+            header = self.header()?;
+        }
+        let mut bytes = Vec::new();
+        // The index counts its own header, which later replaces the first bytes.
+        let mut counted = self.size;
+        if self.size == 0 {
+            bytes.append(&mut header);
+            counted = self.index.initial_boxes_bytes().len() as u64;
+        }
+        bytes.extend(fragment);
+        let start = self.size + bytes.len() as u64;
+        (self.index.advance_position(start - counted)).map_err(invalid)?;
+        for mut sample in samples {
+            sample.data_offset += start;
+            self.index.append_sample(&sample).map_err(invalid)?;
+        }
+        bytes.extend(data);
+        self.size += bytes.len() as u64;
+        Ok(Edit {
+            bytes: bytes.into(),
+            header,
+        })
+    }
+
+    fn finish(&mut self, _: i64) -> Result<Edit, FormatError> {
+        let mut edit = Edit::default();
+        if self.size > 0 {
+            for (offset, bytes) in self
+                .index
+                .finalize()
+                .map_err(invalid)?
+                .offset_and_bytes_pairs()
+            {
+                if offset == self.size {
+                    edit.bytes = Bytes::copy_from_slice(bytes);
                 } else {
-                    None
-                },
-                keyframe: frame.is_key,
-                timescale: TIMESCALE,
-                duration: duration as u32,
-                composition_time_offset: None,
-                data_offset: self.data.len() as u64,
-                data_size: frame.data.len(),
-            });
-            self.data.extend_from_slice(&frame.data);
-            self.end += duration;
+                    edit.header.extend(bytes);
+                }
+            }
         }
+        Ok(edit)
     }
 }
 
-impl Muxer for Writer {
-    fn write(&mut self, frame: Frame) -> Result<(), FormatError> {
-        self.write_last(frame.time);
-        self.last = Some(frame);
-        Ok(())
-    }
-
-    fn take(&mut self, is_last: bool) -> Result<Vec<u8>, FormatError> {
-        if is_last {
-            self.write_last(self.end + LAST_TICKS);
-        }
-        let samples = std::mem::take(&mut self.samples);
-        let Some(first) = samples.first() else {
-            return Ok(Vec::new());
-        };
-        let fragment = self
-            .muxer
-            .create_media_segment_metadata(&samples)
-            .map_err(invalid)?;
-        let header = match first.sample_entry {
-            Some(_) => self.muxer.init_segment_bytes().map_err(invalid)?,
-            None => Vec::new(),
-        };
-        Ok([header, fragment, std::mem::take(&mut self.data)].concat())
-    }
-
-    fn end(&self) -> i64 {
-        self.end
-    }
+pub(super) struct Reader {
+    fragments: Fmp4SegmentDemuxer,
+    video: Codec,
 }
-
-pub(super) struct Reader(Fmp4SegmentDemuxer);
 
 impl Reader {
     pub(super) fn new() -> Self {
-        Self(Fmp4SegmentDemuxer::new())
+        Self {
+            fragments: Fmp4SegmentDemuxer::new(),
+            video: Codec::H264,
+        }
+    }
+}
+
+/// Returns the length of the boxes before the first fragment.
+fn header_length(chunk: &[u8]) -> Option<usize> {
+    let mut length = 0;
+    loop {
+        let (size, rest) = chunk.get(length..)?.split_first_chunk()?;
+        if rest.starts_with(b"moof") {
+            return Some(length);
+        }
+        length += (u32::from_be_bytes(*size) as usize).max(8);
     }
 }
 
 impl Demuxer for Reader {
     fn read(&mut self, mut chunk: Bytes) -> Result<Vec<Frame>, FormatError> {
-        if self.0.tracks().is_err() {
-            // The boxes `ftyp` and `moov` come first.
-            let skip_box = |at: usize| {
-                Some(at + u32::from_be_bytes(*chunk.get(at..)?.first_chunk()?) as usize)
-            };
-            let length = skip_box(0)
-                .and_then(skip_box)
-                .filter(|length| *length <= chunk.len());
-            let header = chunk.split_to(length.ok_or_else(|| invalid("a truncated header"))?);
-            self.0.handle_init_segment(&header).map_err(invalid)?;
+        if self.fragments.tracks().is_err() {
+            let length = header_length(&chunk).ok_or_else(|| invalid("a truncated header"))?;
+            (self.fragments.handle_init_segment(&chunk.split_to(length))).map_err(invalid)?;
         }
-        let samples = self.0.handle_media_segment(&chunk).map_err(invalid)?;
+        let samples = self
+            .fragments
+            .handle_media_segment(&chunk)
+            .map_err(invalid)?;
         let frames = samples.iter().map(|sample| {
+            if let Some(SampleEntry::Vp09(_)) = sample.sample_entry {
+                self.video = Codec::Vp9;
+            }
             let data = chunk
                 .get(sample.data_offset as usize..)?
                 .get(..sample.data_size)?;
+            let time = i64::try_from(sample.timestamp)
+                .ok()?
+                .checked_mul(1000 * TICKS_PER_MS)?;
             Some(Frame {
-                time: sample.timestamp.try_into().ok()?,
+                codec: match sample.track.kind {
+                    TrackKind::Audio => Codec::Opus,
+                    _ => self.video,
+                },
+                time: time / i64::from(sample.track.timescale.get()),
                 is_key: sample.keyframe,
                 data: chunk.slice_ref(data),
             })

@@ -1,64 +1,120 @@
-//! WebM with one video track: a segment of unknown size, without cues (RFC 9559).
-
-use std::time::Duration;
+//! WebM (RFC 9559). Its segment has an unknown size while it grows, and ends with the cues.
 
 use bytes::Bytes;
 use mkv_element::ClusterBlock;
 use mkv_element::io::blocking_impl::{ReadElement as _, ReadFrom as _, WriteTo as _};
 use mkv_element::prelude::{self as mkv, Element as _};
-use shiguredo_mp4::bitstream::{vp8, vp9};
+use shiguredo_mp4::Encode as _;
+use shiguredo_mp4::boxes::SampleEntry;
 
-use super::{Demuxer, Format, FormatError, Frame, Muxer, invalid};
+use super::video::{self, Description};
+use super::{Codec, Demuxer, Edit, FormatError, Frame, OPUS_HEAD, PRE_SKIP, TICKS_PER_MS, invalid};
 
-const TICKS_PER_MS: i64 = Format::Vp8.ticks_per_ms();
-/// A `Void` element pads the header to this length, so that a duration fits in later.
-const HEADER_BYTES: usize = 320;
-/// Track 1, as a variable-size integer.
-const TRACK: u8 = 0x81;
+/// A `Void` element pads the header to this length, so that a video track and a duration fit in later.
+const HEADER_BYTES: usize = 1280;
+const VIDEO_TRACK: u8 = 1;
+const AUDIO_TRACK: u8 = 2;
+/// Marks a variable-size integer of one byte.
+const ONE_BYTE: u8 = 0x80;
 const KEY_FRAME: u8 = 0x80;
+const SEGMENT_ID: [u8; 4] = [0x18, 0x53, 0x80, 0x67];
+const CUES_ID: [u8; 4] = [0x1c, 0x53, 0xbb, 0x6b];
+/// The unknown size, as a variable-size integer of eight bytes without its marker.
+const UNKNOWN_SIZE: u64 = (1 << 56) - 1;
+/// The longest cluster, in milliseconds. Audio has a cue for each, until video begins.
+const CLUSTER_MS_MAX: u64 = 5000;
+const CODEC_IDS: [(Codec, &str); 4] = [
+    (Codec::Opus, "A_OPUS"),
+    (Codec::Vp8, "V_VP8"),
+    (Codec::Vp9, "V_VP9"),
+    (Codec::H264, "V_MPEG4/ISO/AVC"),
+];
 
-/// Returns width and height if `data` is a key frame.
-pub(super) fn key_frame_size(format: Format, data: &[u8]) -> Option<(u32, u32)> {
-    if format == Format::Vp8 {
-        let key = vp8::parse_frame_header(data).ok()?.keyframe?;
-        return Some((key.width.into(), key.height.into()));
-    }
-    let header = vp9::parse_frame_header(data).ok()?;
-    match (header.frame_type, header.frame_size) {
-        (vp9::Vp9FrameType::Key, vp9::Vp9FrameSize::Resolved { width, height }) => {
-            Some((width, height))
-        }
-        _ => None,
-    }
+/// A place to which a player can seek.
+struct Cue {
+    time_ms: u64,
+    track: u8,
+    /// The offset of its cluster in the file.
+    offset: u64,
+}
+
+/// What only the header of a finished file has.
+#[derive(Clone, Copy)]
+struct Ending {
+    duration_ms: f64,
+    cues_offset: u64,
 }
 
 pub(super) struct Writer {
-    format: Format,
-    duration: Option<Duration>,
-    size: Option<(u32, u32)>,
+    has_audio: bool,
+    video: Option<Description>,
     cluster: mkv::Cluster,
-    /// The earliest time of the next frame.
-    next_ms: u64,
-    bytes: Vec<u8>,
+    cues: Vec<Cue>,
+    size: u64,
+}
+
+fn track(number: u8, codec: Codec) -> mkv::TrackEntry {
+    let id = CODEC_IDS.iter().find(|(one, _)| *one == codec);
+    mkv::TrackEntry {
+        track_number: mkv::TrackNumber(number.into()),
+        track_uid: mkv::TrackUid(number.into()),
+        // The types of video and audio are 1 and 2 as well.
+        track_type: mkv::TrackType(number.into()),
+        codec_id: mkv::CodecId(id.map_or("", |(_, id)| id).into()),
+        ..Default::default()
+    }
+}
+
+fn audio_track() -> mkv::TrackEntry {
+    mkv::TrackEntry {
+        codec_private: Some(mkv::CodecPrivate(OPUS_HEAD.into())),
+        codec_delay: mkv::CodecDelay(u64::from(PRE_SKIP) * 1_000_000 / TICKS_PER_MS as u64),
+        seek_pre_roll: mkv::SeekPreRoll(80_000_000),
+        audio: Some(mkv::Audio {
+            sampling_frequency: mkv::SamplingFrequency(48_000.0),
+            channels: mkv::Channels(2),
+            ..Default::default()
+        }),
+        ..track(AUDIO_TRACK, Codec::Opus)
+    }
+}
+
+fn video_track(video: &Description) -> mkv::TrackEntry {
+    let configuration = match &video.entry {
+        Some(SampleEntry::Avc1(entry)) => entry.avcc_box.encode_to_vec().ok(),
+        _ => None,
+    };
+    mkv::TrackEntry {
+        // Matroska takes the content of MP4's box.
+        codec_private: configuration.map(|whole| mkv::CodecPrivate(Bytes::from(whole).slice(8..))),
+        video: Some(mkv::Video {
+            pixel_width: mkv::PixelWidth(video.size.0.into()),
+            pixel_height: mkv::PixelHeight(video.size.1.into()),
+            ..Default::default()
+        }),
+        ..track(VIDEO_TRACK, video.codec)
+    }
 }
 
 impl Writer {
-    pub(super) fn new(format: Format, duration: Option<Duration>) -> Self {
+    pub(super) fn new(has_audio: bool) -> Self {
         Self {
-            format,
-            duration,
-            size: None,
+            has_audio,
+            video: None,
             cluster: mkv::Cluster::default(),
-            next_ms: 0,
-            bytes: Vec::new(),
+            cues: Vec::new(),
+            size: 0,
         }
     }
 
-    fn header(&self, duration: Option<Duration>) -> mkv_element::Result<Vec<u8>> {
-        let (width, height) = self.size.unwrap_or_default();
+    /// Returns the bytes before the segment's content, to which all positions refer.
+    fn preamble(&self, segment_size: u64) -> mkv_element::Result<Vec<u8>> {
+        let is_webm = (self.video.as_ref()).is_none_or(|video| video.codec != Codec::H264);
         let mut bytes = Vec::new();
         mkv::Ebml {
-            doc_type: Some(mkv::DocType("webm".into())),
+            doc_type: Some(mkv::DocType(
+                if is_webm { "webm" } else { "matroska" }.into(),
+            )),
             doc_type_version: Some(mkv::DocTypeVersion(4)),
             doc_type_read_version: Some(mkv::DocTypeReadVersion(2)),
             ebml_max_id_length: mkv::EbmlMaxIdLength(4),
@@ -66,104 +122,178 @@ impl Writer {
             ..Default::default()
         }
         .write_to(&mut bytes)?;
-        mkv::Header {
-            id: mkv::Segment::ID,
-            size: mkv::VInt64::new_unknown(),
+        // The library would choose the length of the size, and so move the content.
+        bytes.extend(SEGMENT_ID);
+        bytes.extend((1 << 56 | segment_size).to_be_bytes());
+        Ok(bytes)
+    }
+
+    fn header(&self, ending: Option<Ending>) -> mkv_element::Result<Vec<u8>> {
+        let mut bytes = self.preamble(UNKNOWN_SIZE)?;
+        if let Some(ending) = ending {
+            let origin = bytes.len() as u64;
+            bytes = self.preamble(self.size - origin)?;
+            let seek = mkv::Seek {
+                seek_id: mkv::SeekId(Bytes::from_static(&CUES_ID)),
+                seek_position: mkv::SeekPosition(ending.cues_offset - origin),
+                crc32: None,
+                void: None,
+            };
+            mkv::SeekHead {
+                seek: vec![seek],
+                ..Default::default()
+            }
+            .write_to(&mut bytes)?;
         }
-        .write_to(&mut bytes)?;
         mkv::Info {
             timestamp_scale: mkv::TimestampScale(1_000_000),
-            duration: duration.map(|duration| mkv::Duration(duration.as_millis() as f64)),
+            duration: ending.map(|ending| mkv::Duration(ending.duration_ms)),
             muxing_app: mkv::MuxingApp("Flotilla".into()),
             writing_app: mkv::WritingApp("Flotilla".into()),
             ..Default::default()
         }
         .write_to(&mut bytes)?;
-        let track = mkv::TrackEntry {
-            track_number: mkv::TrackNumber(1),
-            track_uid: mkv::TrackUid(1),
-            track_type: mkv::TrackType(1),
-            codec_id: mkv::CodecId(
-                if self.format == Format::Vp8 {
-                    "V_VP8"
-                } else {
-                    "V_VP9"
-                }
-                .into(),
-            ),
-            video: Some(mkv::Video {
-                pixel_width: mkv::PixelWidth(width.into()),
-                pixel_height: mkv::PixelHeight(height.into()),
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
+        let tracks = self.video.iter().map(video_track);
         mkv::Tracks {
-            track_entry: vec![track],
+            track_entry: tracks.chain(self.has_audio.then(audio_track)).collect(),
             ..Default::default()
         }
         .write_to(&mut bytes)?;
         // The id of `Void`, and a size of two bytes.
-        bytes.extend([0xec, 0x40, (HEADER_BYTES - bytes.len() - 3) as u8]);
+        let void = HEADER_BYTES - bytes.len() - 3;
+        bytes.extend([0xec, 0x40 | (void >> 8) as u8, void as u8]);
         bytes.resize(HEADER_BYTES, 0);
         Ok(bytes)
     }
 
-    fn end_cluster(&mut self) -> Result<(), FormatError> {
-        if self.cluster.blocks.is_empty() {
-            return Ok(());
+    fn end_cluster(&mut self, bytes: &mut Vec<u8>) -> Result<(), FormatError> {
+        if !self.cluster.blocks.is_empty() {
+            self.cluster.write_to(bytes).map_err(invalid)?;
+            self.cluster.blocks.clear();
         }
-        std::mem::take(&mut self.cluster)
-            .write_to(&mut self.bytes)
-            .map_err(invalid)
-    }
-}
-
-impl Muxer for Writer {
-    fn write(&mut self, frame: Frame) -> Result<(), FormatError> {
-        if self.size.is_none() {
-            self.size = Some(
-                key_frame_size(self.format, &frame.data).ok_or_else(|| invalid("no key frame"))?,
-            );
-            self.bytes = self.header(self.duration).map_err(invalid)?;
-        }
-        let time_ms = self.next_ms.max((frame.time.max(0) / TICKS_PER_MS) as u64);
-        self.next_ms = time_ms + 1;
-        if frame.is_key
-            || self.cluster.blocks.is_empty()
-            || time_ms - self.cluster.timestamp.0 > i16::MAX as u64
-        {
-            self.end_cluster()?;
-            self.cluster.timestamp.0 = time_ms;
-        }
-        let [high, low] = ((time_ms - self.cluster.timestamp.0) as u16).to_be_bytes();
-        let block = [
-            &[TRACK, high, low, if frame.is_key { KEY_FRAME } else { 0 }],
-            &frame.data[..],
-        ]
-        .concat();
-        self.cluster
-            .blocks
-            .push(ClusterBlock::Simple(mkv::SimpleBlock(block.into())));
         Ok(())
     }
 
-    fn take(&mut self, _: bool) -> Result<Vec<u8>, FormatError> {
-        self.end_cluster()?;
-        Ok(std::mem::take(&mut self.bytes))
-    }
-
-    fn end(&self) -> i64 {
-        self.next_ms as i64 * TICKS_PER_MS
-    }
-
-    fn final_header(&self) -> Result<Vec<u8>, FormatError> {
-        self.header(Some(Duration::from_millis(self.next_ms)))
-            .map_err(invalid)
+    fn add(&mut self, frame: &Frame, bytes: &mut Vec<u8>) -> Result<(), FormatError> {
+        let time_ms = (frame.time / TICKS_PER_MS) as u64;
+        let track = if frame.codec == Codec::Opus {
+            AUDIO_TRACK
+        } else {
+            VIDEO_TRACK
+        };
+        let is_video_key = track == VIDEO_TRACK && frame.is_key;
+        let is_cue = match self.cues.last() {
+            Some(last) if last.track == track && is_video_key => time_ms >= last.time_ms + 500,
+            Some(last) if last.track == track => {
+                track == AUDIO_TRACK && time_ms >= last.time_ms + CLUSTER_MS_MAX
+            }
+            Some(_) => is_video_key,
+            None => true,
+        };
+        let start_ms = self.cluster.timestamp.0;
+        if is_cue || self.cluster.blocks.is_empty() || time_ms > start_ms + CLUSTER_MS_MAX {
+            self.end_cluster(bytes)?;
+            // Video that a stall has delayed follows later audio.
+            self.cluster.timestamp.0 = time_ms.max(start_ms);
+        }
+        if is_cue {
+            let offset = self.size + bytes.len() as u64;
+            self.cues.push(Cue {
+                time_ms,
+                track,
+                offset,
+            });
+        }
+        let distance = time_ms as i64 - self.cluster.timestamp.0 as i64;
+        let [high, low] = (distance.max(i16::MIN.into()) as i16).to_be_bytes();
+        let flags = if frame.is_key { KEY_FRAME } else { 0 };
+        let block = [&[ONE_BYTE | track, high, low, flags], &frame.data[..]].concat();
+        (self.cluster.blocks).push(ClusterBlock::Simple(mkv::SimpleBlock(block.into())));
+        Ok(())
     }
 }
 
-pub(super) struct Reader;
+impl super::Writer for Writer {
+    fn write(&mut self, frames: Vec<Frame>, _: Option<i64>) -> Result<Edit, FormatError> {
+        let had_video = self.video.is_some();
+        if !had_video {
+            self.video = frames
+                .iter()
+                .find_map(|frame| video::describe(frame.codec, &frame.data));
+        }
+        let mut bytes = Vec::new();
+        let mut header = Vec::new();
+        if self.size == 0 && !frames.is_empty() {
+            bytes = self.header(None).map_err(invalid)?;
+        } else if had_video != self.video.is_some() {
+            header = self.header(None).map_err(invalid)?;
+        }
+        for frame in &frames {
+            self.add(frame, &mut bytes)?;
+        }
+        self.end_cluster(&mut bytes)?;
+        self.size += bytes.len() as u64;
+        Ok(Edit {
+            bytes: bytes.into(),
+            header,
+        })
+    }
+
+    fn finish(&mut self, end: i64) -> Result<Edit, FormatError> {
+        if self.size == 0 {
+            return Ok(Edit::default());
+        }
+        let origin = self.preamble(UNKNOWN_SIZE).map_err(invalid)?.len() as u64;
+        self.cues.sort_by_key(|cue| cue.time_ms);
+        let points = self.cues.iter().map(|cue| mkv::CuePoint {
+            cue_time: mkv::CueTime(cue.time_ms),
+            cue_track_positions: vec![mkv::CueTrackPositions {
+                cue_track: mkv::CueTrack(cue.track.into()),
+                cue_cluster_position: mkv::CueClusterPosition(cue.offset - origin),
+                ..Default::default()
+            }],
+            ..Default::default()
+        });
+        let mut bytes = Vec::new();
+        let cues = mkv::Cues {
+            cue_point: points.collect(),
+            ..Default::default()
+        };
+        cues.write_to(&mut bytes).map_err(invalid)?;
+        let ending = Ending {
+            duration_ms: (end / TICKS_PER_MS) as f64,
+            cues_offset: self.size,
+        };
+        self.size += bytes.len() as u64;
+        Ok(Edit {
+            bytes: bytes.into(),
+            header: self.header(Some(ending)).map_err(invalid)?,
+        })
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Reader {
+    /// The number and the codec of each track.
+    tracks: Vec<(u64, Codec)>,
+}
+
+impl Reader {
+    fn frame(&self, cluster_ms: u64, block: ClusterBlock) -> Option<Frame> {
+        let ClusterBlock::Simple(mkv::SimpleBlock(block)) = block else {
+            return None;
+        };
+        let [track, high, low, flags] = *block.first_chunk()?;
+        let number = u64::from(track & !ONE_BYTE);
+        let time_ms = i64::from(cluster_ms as u32) + i64::from(i16::from_be_bytes([high, low]));
+        Some(Frame {
+            codec: self.tracks.iter().find(|(one, _)| *one == number)?.1,
+            time: time_ms * TICKS_PER_MS,
+            is_key: flags == KEY_FRAME,
+            data: block.slice(4..),
+        })
+    }
+}
 
 impl Demuxer for Reader {
     fn read(&mut self, chunk: Bytes) -> Result<Vec<Frame>, FormatError> {
@@ -179,22 +309,17 @@ impl Demuxer for Reader {
             let mut body = rest
                 .split_off(..size)
                 .ok_or_else(|| invalid("a truncated element"))?;
-            if header.id != mkv::Cluster::ID {
-                continue;
-            }
-            let cluster = mkv::Cluster::read_element(&header, &mut body).map_err(invalid)?;
-            for block in cluster.blocks {
-                if let ClusterBlock::Simple(mkv::SimpleBlock(block)) = block
-                    && let [TRACK, high, low, flags, ..] = block[..]
-                {
-                    let time_ms = i64::from(cluster.timestamp.0 as u32)
-                        + i64::from(i16::from_be_bytes([high, low]));
-                    frames.push(Frame {
-                        time: time_ms * TICKS_PER_MS,
-                        is_key: flags == KEY_FRAME,
-                        data: block.slice(4..),
-                    });
-                }
+            if header.id == mkv::Tracks::ID {
+                let tracks = mkv::Tracks::read_element(&header, &mut body).map_err(invalid)?;
+                self.tracks
+                    .extend(tracks.track_entry.iter().filter_map(|entry| {
+                        let known = CODEC_IDS.iter().find(|(_, id)| *id == entry.codec_id.0)?;
+                        Some((entry.track_number.0, known.0))
+                    }));
+            } else if header.id == mkv::Cluster::ID {
+                let cluster = mkv::Cluster::read_element(&header, &mut body).map_err(invalid)?;
+                let blocks = cluster.blocks.into_iter();
+                frames.extend(blocks.filter_map(|block| self.frame(cluster.timestamp.0, block)));
             }
         }
         Ok(frames)

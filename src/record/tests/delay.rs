@@ -61,9 +61,9 @@ fn through(link: Link, packets: &[Arrival]) -> Vec<Arrival> {
 fn copied_audio_has_exactly_the_packets_that_were_sent_with_any_delay() {
     let sent = continuous(1);
     for (name, link) in LINKS {
-        let mut recorder = copying(Format::Opus);
+        let mut recorder = copying(OGG);
         let chunks = record(&mut recorder, through(link, &sent), 32);
-        let written = frames(Format::Opus, &chunks);
+        let written = frames(OGG, &chunks);
         let differing =
             (sent.iter().zip(&written)).position(|((_, sent), frame)| sent[12..] != frame.data);
         assert_eq!(differing, None, "{name}");
@@ -79,7 +79,7 @@ fn mix_keeps_a_delayed_speaker_whole_and_in_time_with_another() {
         let [whole, interrupted] = sent.each_ref().map(|sent| {
             let packets = [through(link, sent), punctual.clone()].concat();
             let chunks = record(&mut dual_channel(), packets, 32);
-            tones(&frames(Format::Opus, &chunks))
+            tones(&frames(OGG, &chunks))
         });
         assert_beeps(&whole[1], 0..SECONDS);
         assert!(
@@ -103,10 +103,10 @@ fn sound_after_a_very_long_stall_comes_later_and_its_pauses_make_up_the_time() {
         3100.0..11_000.0 => 11_000.0,
         _ => at,
     };
-    for mut recorder in [dual_channel(), copying(Format::Opus)] {
+    for mut recorder in [dual_channel(), copying(OGG)] {
         let packets = through(link, &beeps(1, 0..SECONDS, |at| at));
         let chunks = record(&mut recorder, packets, 32);
-        let [found, _] = tones(&frames(Format::Opus, &chunks));
+        let [found, _] = tones(&frames(OGG, &chunks));
         let sound: i64 = found.iter().map(|(start, end)| end - start).sum();
         assert!((5900..6500).contains(&sound), "{found:?}");
         assert_beeps(&found[found.len() - 10..], 20..SECONDS);
@@ -141,7 +141,7 @@ fn mix_waits_only_for_a_stream_that_is_behind_and_not_muted() {
         is_muted: true,
         ..source(2, Side::Right)
     };
-    recorder.set_streams([source(1, Side::Left), muted]);
+    recorder.set_streams(&[source(1, Side::Left), muted]);
     assert_eq!(lags(recorder, packets), [420; 10]);
 }
 
@@ -153,7 +153,7 @@ fn timestamps_that_stand_still_lose_no_sound() {
         .zip(0..)
         .map(|(payload, index)| (f64::from(index) * 20.0, rtp(1, index, 7, false, payload)));
     let chunks = record(&mut dual_channel(), packets.collect(), 6);
-    let [found, _] = tones(&frames(Format::Opus, &chunks));
+    let [found, _] = tones(&frames(OGG, &chunks));
     assert!(matches!(found[..], [(0..20, 4980..5030)]), "{found:?}");
 }
 
@@ -166,7 +166,7 @@ fn sender_that_races_lengthens_the_file_by_at_most_twenty_seconds() {
             rtp(1, index as u16, index * 960, false, payload),
         )
     }));
-    for mut recorder in [dual_channel(), copying(Format::Opus)] {
+    for mut recorder in [dual_channel(), copying(OGG)] {
         let chunks = record(&mut recorder, packets.clone(), 10);
         let length = chunks.last().expect("a chunk").duration;
         assert!(length < Duration::from_millis(30_100), "{length:?}");
@@ -184,7 +184,7 @@ fn video_keeps_its_frame_times_through_stalls() {
         )
     }));
     let packets = through(|at| stalls(at, 3000.0), &sent);
-    let written = frames(Format::Vp8, &record(&mut copying(Format::Vp8), packets, 21));
+    let written = frames(VP8, &record(&mut copying(VP8), packets, 21));
     assert_eq!(written.len(), sent.len());
     for (frame, (at, _)) in written.iter().zip(&sent) {
         assert!((frame.time / 90 - *at as i64).abs() <= 10, "{at}");

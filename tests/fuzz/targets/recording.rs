@@ -2,30 +2,40 @@
 
 use std::time::Duration;
 
-use flotilla_record::{AudioCodec, ChunkName, Format, Joiner, Recorder, Side, Source};
+use flotilla_record::{
+    AudioCodec, ChunkName, Codec, Container, Format, Joiner, Media, Recorder, Side, Source,
+};
 
 /// No payload may end the recording, or damage its file.
 pub(super) fn run(bytes: &[u8]) {
     let [choice, payloads @ ..] = bytes else {
         return;
     };
-    let copied = [Format::Opus, Format::Vp8, Format::Vp9, Format::H264]
-        .get(usize::from(choice % 8))
-        .copied();
-    let mut recorder = copied.map_or_else(|| Recorder::mixing(128_000), Recorder::copying);
-    let codec = if choice % 8 == 7 {
-        AudioCodec::Pcmu
-    } else {
-        AudioCodec::Opus
+    let media = match choice % 8 {
+        1 => Media::Video(Codec::Vp8),
+        2 => Media::Video(Codec::Vp9),
+        3 => Media::Video(Codec::H264),
+        5 => Media::Audio(AudioCodec::Opus, Side::Left),
+        7 => Media::Audio(AudioCodec::Pcmu, Side::Left),
+        _ => Media::Audio(AudioCodec::Opus, Side::Both),
     };
-    recorder.set_streams([Source {
-        ssrc: 0,
-        codec,
-        side: if choice % 2 == 0 {
-            Side::Both
-        } else {
-            Side::Left
+    let has_video = matches!(media, Media::Video(_));
+    let format = Format {
+        container: match (choice & 8, has_video) {
+            (0, false) => Container::Ogg,
+            (0, true) => Container::WebM,
+            _ => Container::Mp4,
         },
+        has_audio: !has_video || choice & 16 != 0,
+        has_video,
+    };
+    let mut recorder = match choice % 8 {
+        0..4 => Recorder::copying(format),
+        _ => Recorder::mixing(format, 128_000),
+    };
+    recorder.set_streams(&[Source {
+        ssrc: 0,
+        media,
         is_muted: false,
     }]);
     let mut rest = payloads;
@@ -53,15 +63,16 @@ pub(super) fn run(bytes: &[u8]) {
     if let Some(chunk) = recorder
         .advance(Duration::from_millis(500), true)
         .expect("the recording continues")
+        && !chunk.media.bytes.is_empty()
     {
         let name = ChunkName {
             start_ms: 0,
             index: 0,
             duration_ms: 500,
         };
-        let mut joiner = Joiner::new(copied.unwrap_or(Format::Opus), &[name]).expect("one part");
+        let mut joiner = Joiner::new(format, &[name]).expect("one part");
         joiner
-            .add(name, chunk.bytes)
+            .add(name, chunk.media.bytes)
             .and_then(|_| joiner.finish())
             .expect("the file is written");
         assert_eq!(joiner.damaged, 0);

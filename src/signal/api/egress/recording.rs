@@ -34,7 +34,7 @@ pub use course::{Course, SOURCE_CLOSED, course, own_name};
 pub(super) use limits::is_temporary;
 pub(crate) use limits::track_refusal;
 pub use limits::{Disk, LIMIT_REACHED, Progress};
-pub use names::{check_path, next_part, sibling, with_suffix};
+pub use names::{Layout, check_path, next_part, sibling, with_suffix};
 pub(super) use plan::ABILITIES;
 use plan::Refusal;
 pub use plan::{

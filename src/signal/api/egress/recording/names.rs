@@ -52,7 +52,30 @@ fn escape(value: &str, may_have_folders: bool, bytes_max: usize) -> String {
     format!("{kept}-{:016x}", digest(&value))
 }
 
+/// What a recording's file holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Layout {
+    /// `ogg`, `webm` or `mp4`.
+    pub extension: &'static str,
+    /// Whether it has an audio track.
+    pub has_audio: bool,
+    /// Whether it takes a video track.
+    pub has_video: bool,
+}
+
 impl Plan {
+    /// Returns the layout, for the `track` that [`Self::find_track`] has found.
+    #[must_use]
+    pub fn layout(&self, track: Option<&RecordedTrack>) -> Layout {
+        let mime = track.map_or("", |track| &track.mime);
+        let has_video = mime.starts_with("video/");
+        Layout {
+            extension: extension(mime).unwrap_or("ogg"),
+            has_audio: !has_video,
+            has_video,
+        }
+    }
+
     /// Expands the requested path. Times are in UTC.
     pub(super) fn filename(&self, info: &EgressInfo, track: Option<&RecordedTrack>) -> String {
         let path = self.expand(info, track, usize::MAX);
@@ -114,9 +137,7 @@ impl Plan {
         format!(
             "{root}{}.{}",
             segments.join("/"),
-            track
-                .and_then(|track| extension(&track.mime))
-                .unwrap_or("ogg")
+            self.layout(track).extension
         )
     }
 
