@@ -26,6 +26,7 @@ mod room;
 mod services;
 mod shards;
 mod single;
+mod storage;
 pub mod strict;
 mod value;
 pub mod yaml;

@@ -98,6 +98,7 @@ struct LimitSection {
 struct RecordingSection {
     workers_only: bool,
     directory: Option<std::path::PathBuf>,
+    storage: crate::storage::StorageSection,
     max_per_node: Option<usize>,
     min_free_mb: Option<u64>,
     max_file_mb: Option<std::num::NonZeroU64>,
@@ -111,7 +112,15 @@ impl RecordingSection {
         let defaults = RecordingConfig::default();
         let bytes = |mb: u64| mb.saturating_mul(1_000_000);
         let directory = self.directory.map(std::path::absolute).transpose();
+        let storage = self.storage.resolve()?;
+        if storage.is_some() && !matches!(directory, Ok(None)) {
+            return Err(ConfigError::value(
+                "recording.storage",
+                "cannot be set together with `recording.directory`",
+            ));
+        }
         Ok(RecordingConfig {
+            storage,
             workers_only: self.workers_only,
             directory: directory
                 .map_err(|why| ConfigError::value("recording.directory", why.to_string()))?,

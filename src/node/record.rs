@@ -35,6 +35,7 @@ use crate::telemetry::Metrics;
 mod capture;
 mod http;
 mod output;
+mod s3;
 mod store;
 
 use output::Output;
@@ -52,7 +53,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Recordings {
     runner: Runner,
     shards: Weak<Shards>,
+    /// The client for the stores that requests name.
     http: http::Client,
+    /// The client for `recording.storage`. No request chooses its addresses, and a cloud role needs local ones.
+    own_http: http::Client,
     metrics: Arc<Metrics>,
     /// Each recording that takes media holds as many permits as it costs.
     capacity: Semaphore,
@@ -83,6 +87,7 @@ impl Recordings {
             runner,
             shards: Arc::downgrade(shards),
             http: http::Client::new(policy),
+            own_http: http::Client::new(AddressPolicy::new(Default::default(), &[])),
             metrics,
             is_stopping: watch::Sender::new(false),
         })

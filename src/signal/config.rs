@@ -149,6 +149,8 @@ pub struct RecordingConfig {
     pub workers_only: bool,
     /// The absolute path of the folder for requests without a store.
     pub directory: Option<std::path::PathBuf>,
+    /// The store for those requests instead. Without credentials, it takes the machine's cloud role.
+    pub storage: Option<crate::api::egress::recording::Store>,
     /// Number of mixes with which a node is full.
     pub max_per_node: usize,
     /// The bytes that recordings leave free on their disk. `None` chooses them by its size.
@@ -168,6 +170,7 @@ impl Default for RecordingConfig {
         Self {
             workers_only: false,
             directory: None,
+            storage: None,
             max_per_node: 50,
             min_free_bytes: None,
             // An upload to S3 has at most 10,000 parts, which hold 52 GB.

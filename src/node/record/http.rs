@@ -49,6 +49,22 @@ impl Failure {
             })
     }
 
+    /// Whether the store may refuse only this kind of request.
+    pub(super) fn is_rule(&self) -> bool {
+        self.status
+            .is_some_and(|status| matches!(status.as_u16(), 403 | 405 | 501))
+    }
+
+    /// Describes why the machine's cloud role has given no credentials. Its service may return.
+    pub(super) fn of_role(error: &object_store::Error) -> Self {
+        let cause = Self::of(error).text.replace("the store", "its service");
+        Self {
+            text: format!("cannot get the machine's cloud role: {cause}"),
+            status: None,
+            is_permanent: false,
+        }
+    }
+
     fn unreachable(error: &(dyn Error + 'static)) -> Self {
         Self {
             text: format!(
@@ -86,8 +102,9 @@ impl Failure {
                 format!("{status} {code}").trim_end()
             ),
             status: Some(status),
-            is_permanent: !matches!(status.as_u16(), 408 | 409 | 429 | 500..)
-                && code != "RequestTimeout",
+            is_permanent: status == StatusCode::NOT_IMPLEMENTED
+                || code.starts_with("BlobImmutable")
+                || !matches!(status.as_u16(), 408 | 409 | 429 | 500..) && code != "RequestTimeout",
         }
     }
 }

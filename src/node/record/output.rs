@@ -1,7 +1,7 @@
 //! Stores a recording's chunks, and makes its final file and manifest.
 //!
 //! In a folder, each part is a file. In a store, each chunk is a temporary object, and the last node joins them.
-//! With credentials that can only write, each part is one multipart upload.
+//! If the bucket or its credentials permit no temporary objects, each part is one upload.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -79,7 +79,7 @@ impl Output {
         let bucket = plan
             .store
             .as_ref()
-            .map(|store| Bucket::new(egress.clone(), store, &temporary))
+            .map(|store| Bucket::new(egress.clone(), store, plan.has_default_store, &temporary))
             .transpose()?;
         let layout = plan.layout(track.as_ref());
         let format = Format {
@@ -282,10 +282,9 @@ impl Output {
         mut queue: Queue,
     ) -> Result<(), ApiError> {
         let mut upload = bucket.upload(filename, self.format.container.content_type())?;
-        // This shows wrong credentials at once.
-        upload.begin().await?;
+        upload.check().await?;
         tracing::warn!(
-            "the store's credentials cannot list, read and delete, so a crash loses this node's part"
+            "the bucket or its credentials permit no temporary objects, so a crash loses this node's part"
         );
         let mut times = None;
         while let Some(Queued {

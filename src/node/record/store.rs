@@ -20,10 +20,12 @@ use object_store::{
     Attribute, MultipartId, ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions,
     RetryConfig,
 };
+use tokio::sync::OnceCell;
 use url::{Host, Url};
 
 use super::Egress;
 use super::http::Failure;
+use super::s3::Signer;
 
 /// Number of chunks that are read or deleted concurrently.
 pub(super) const REQUESTS_MAX: usize = 16;
@@ -48,9 +50,11 @@ pub(super) struct Bucket {
     url: String,
     /// The folder of the temporary objects.
     temporary: Path,
-    /// The tags and metadata of final files.
+    /// The tags and metadata of all objects. A bucket's policy may require them.
     options: PutOptions,
     may_be_write_only: bool,
+    is_locked: Arc<AtomicBool>,
+    can_join: OnceCell<bool>,
     /// Set once the store has been down for too long. Later requests get one attempt.
     has_timed_out: AtomicBool,
 }
@@ -117,10 +121,9 @@ fn s3_url(store: &S3Upload, endpoint: &str) -> Result<String, ApiError> {
 }
 
 /// Returns the builder, the URL for locations, and the options of final files.
-fn s3(store: &S3Upload) -> Result<(AmazonS3Builder, String, PutOptions), ApiError> {
+fn s3(store: &S3Upload, region: &str) -> Result<(AmazonS3Builder, String, PutOptions), ApiError> {
     let or = |given: &str, default: &str| if given.is_empty() { default } else { given }.to_owned();
-    let region = or(&store.region, "us-east-1");
-    let amazon = format!("s3.{}.amazonaws.com", name(&region, "region")?);
+    let amazon = format!("s3.{}.amazonaws.com", name(region, "region")?);
     let mut headers = [
         &store.access_key,
         &store.session_token,
@@ -131,18 +134,15 @@ fn s3(store: &S3Upload) -> Result<(AmazonS3Builder, String, PutOptions), ApiErro
     if headers.any(|value| value.contains(char::is_control)) {
         return Err(invalid("credentials or metadata"));
     }
-    let mut builder = AmazonS3Builder::new()
+    let builder = AmazonS3Builder::new()
         .with_endpoint(s3_url(store, &or(&store.endpoint, &amazon))?)
         // This only says that the endpoint includes the bucket.
         .with_virtual_hosted_style_request(true)
         .with_disable_bulk_delete(true)
         .with_region(region)
         .with_bucket_name(&store.bucket)
-        .with_access_key_id(&store.access_key)
-        .with_secret_access_key(&store.secret);
-    if !store.session_token.is_empty() {
-        builder = builder.with_token(&store.session_token);
-    }
+        // `Signer` does that.
+        .with_skip_signature(true);
     let mut options = PutOptions::default();
     for (key, value) in url::form_urlencoded::parse(store.tagging.as_bytes()) {
         options.tags.push(&key, &value);
@@ -165,29 +165,56 @@ fn s3(store: &S3Upload) -> Result<(AmazonS3Builder, String, PutOptions), ApiErro
 }
 
 impl Bucket {
-    pub(super) fn new(egress: Egress, store: &Store, temporary: &str) -> Result<Self, ApiError> {
+    /// Only the operator's default store may lack credentials, and then takes the machine's cloud role.
+    pub(super) fn new(
+        egress: Egress,
+        store: &Store,
+        is_default: bool,
+        temporary: &str,
+    ) -> Result<Self, ApiError> {
         // A builder's error may quote the credentials.
         fn shared(built: object_store::Result<impl Objects>) -> Result<Arc<dyn Objects>, ApiError> {
             Ok(Arc::new(built.or(Err(invalid("credentials")))?))
         }
-        let http = egress.node.http.clone();
+        if !(is_default || store.has_credentials()) {
+            return Err(invalid("credentials"));
+        }
+        let http = if is_default {
+            &egress.node.own_http
+        } else {
+            &egress.node.http
+        }
+        .clone();
+        let mut is_locked = Arc::default();
         let once = RetryConfig {
             max_retries: 0,
             ..RetryConfig::default()
         };
         let (objects, url, options) = match store {
             Store::S3(store) => {
-                let (builder, url, options) = s3(store)?;
+                let region = if store.region.is_empty() {
+                    "us-east-1"
+                } else {
+                    &store.region
+                };
+                let (builder, url, options) = s3(store, region)?;
+                let signer = Signer::new(http, store, region, once.clone())
+                    .or(Err(invalid("credentials")))?;
+                is_locked = signer.is_locked.clone();
+                let builder = builder.with_credentials(signer.credentials.clone());
                 (
-                    shared(builder.with_http_connector(http).with_retry(once).build())?,
+                    shared(builder.with_http_connector(signer).with_retry(once).build())?,
                     url,
                     options,
                 )
             }
             Store::Gcs(store) => {
-                let builder = GoogleCloudStorageBuilder::new()
+                let builder = match &*store.credentials {
+                    "" => GoogleCloudStorageBuilder::from_env(),
+                    key => GoogleCloudStorageBuilder::new().with_service_account_key(key),
+                };
+                let builder = builder
                     .with_bucket_name(name(&store.bucket, "bucket")?)
-                    .with_service_account_key(&store.credentials)
                     .with_disable_bulk_delete(true);
                 (
                     shared(builder.with_http_connector(http).with_retry(once).build())?,
@@ -196,10 +223,13 @@ impl Bucket {
                 )
             }
             Store::Azure(store) => {
-                let builder = MicrosoftAzureBuilder::new()
+                let builder = match &*store.account_key {
+                    "" => MicrosoftAzureBuilder::from_env(),
+                    key => MicrosoftAzureBuilder::new().with_access_key(key),
+                };
+                let builder = builder
                     .with_account(name(&store.account_name, "account_name")?)
-                    .with_container_name(name(&store.container_name, "container_name")?)
-                    .with_access_key(&store.account_key);
+                    .with_container_name(name(&store.container_name, "container_name")?);
                 (
                     shared(builder.with_http_connector(http).with_retry(once).build())?,
                     format!(
@@ -217,6 +247,8 @@ impl Bucket {
             temporary: key(temporary)?,
             options,
             may_be_write_only: !matches!(store, Store::Azure(_)),
+            is_locked,
+            can_join: OnceCell::new(),
             has_timed_out: AtomicBool::new(false),
         })
     }
@@ -265,24 +297,45 @@ impl Bucket {
         }
     }
 
-    /// Whether the credentials may list, read and delete temporary objects.
+    /// Whether the bucket takes temporary objects, and lets the credentials list, read and delete them.
     pub(super) async fn can_join(&self) -> Result<bool, ApiError> {
-        let absent = self.temporary.clone().join("check");
-        let checked = async {
-            self.repeat(|| async { self.objects.list(Some(&absent)).try_next().await })
+        self.can_join
+            .get_or_try_init(|| self.probe())
+            .await
+            .copied()
+    }
+
+    async fn probe(&self) -> Result<bool, ApiError> {
+        // Two nodes may probe at once.
+        let node = self.egress.node.runner.config.node;
+        let key = self.temporary.clone().join(format!("check-{node}"));
+        // This comes before the write, so that credentials that can only write leave no object behind.
+        let permitted = async {
+            self.repeat(|| async { self.objects.list(Some(&key)).try_next().await })
                 .await?;
-            self.repeat(|| async { unless_absent(self.objects.get(&absent).await) })
+            self.repeat(|| async { unless_absent(self.objects.get(&key).await) })
                 .await?;
-            self.delete(absent.clone()).await
+            self.delete(key.clone()).await
         };
-        match checked.await {
-            Err(failure)
-                if self.may_be_write_only && failure.status == Some(StatusCode::FORBIDDEN) =>
-            {
-                Ok(false)
-            }
-            result => Ok(result.map(|()| true)?),
+        match permitted.await {
+            Err(failure) if self.may_be_write_only && failure.is_rule() => return Ok(false),
+            result => result?,
         }
+        let tried = async {
+            self.put(&key, Bytes::from_static(b"check")).await?;
+            let read = self.repeat(|| self.objects.get(&key)).await;
+            self.delete(key.clone()).await.and(read)
+        };
+        match tried.await {
+            Err(failure) if failure.is_permanent => Ok(false),
+            // Object Lock would keep every temporary object for as long as the file.
+            result => Ok(result.map(|_| !self.is_locked.load(Ordering::Relaxed))?),
+        }
+    }
+
+    async fn put(&self, key: &Path, bytes: Bytes) -> Result<(), Failure> {
+        let put = || (self.objects).put_opts(key, bytes.clone().into(), self.options.clone());
+        self.repeat(put).await.map(drop)
     }
 
     fn chunk_key(&self, name: ChunkName) -> Path {
@@ -290,10 +343,7 @@ impl Bucket {
     }
 
     pub(super) async fn put_chunk(&self, name: ChunkName, bytes: Bytes) -> Result<(), ApiError> {
-        let key = self.chunk_key(name);
-        self.repeat(|| self.objects.put(&key, bytes.clone().into()))
-            .await?;
-        Ok(())
+        Ok(self.put(&self.chunk_key(name), bytes).await?)
     }
 
     pub(super) async fn get_chunk(&self, name: ChunkName) -> Result<Bytes, ApiError> {
@@ -376,8 +426,19 @@ pub(super) struct Upload<'a> {
 }
 
 impl Upload<'_> {
+    /// Shows wrong credentials at once, without making an object.
+    pub(super) async fn check(&mut self) -> Result<(), ApiError> {
+        match self.begin().await {
+            // A store without multipart uploads still takes a small file.
+            Err(failure) if failure.is_rule() && failure.status != Some(StatusCode::FORBIDDEN) => {
+                Ok(())
+            }
+            result => Ok(result.map(drop)?),
+        }
+    }
+
     /// Starts the multipart upload, unless it has started.
-    pub(super) async fn begin(&mut self) -> Result<MultipartId, ApiError> {
+    async fn begin(&mut self) -> Result<MultipartId, Failure> {
         if let Some(id) = &self.id {
             return Ok(id.clone());
         }

@@ -83,9 +83,14 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
     if config.workers_only {
         return Err("`recording.workers_only` is set");
     }
-    let plan = Plan::of(info.request.clone())?;
+    let plan = Plan::of(info.request.clone(), config)?;
     if plan.store.is_none() && config.directory.is_none() {
-        return Err("it has no store, and `recording.directory` is not set");
+        return Err(
+            "it has no store, and neither `recording.directory` nor `recording.storage` is set",
+        );
+    }
+    if plan.has_default_store && !context.state.all_read(18) {
+        return Err("a node of an older version could not continue it");
     }
     let room = context
         .state
@@ -458,7 +463,7 @@ impl Plan {
     /// This node lacks the cluster secret of the request, or its version cannot record it.
     pub fn open(context: Context<'_>, recording: &Recording) -> Result<Self, ApiError> {
         let info: EgressInfo = context.open("the egress", &recording.request)?;
-        Self::of(info.request).map_err(|why| {
+        Self::of(info.request, &context.config.recording).map_err(|why| {
             ApiError::new(
                 Code::Unimplemented,
                 format!("this node cannot continue the egress, because {why}"),

@@ -217,6 +217,7 @@ mod tests {
         let plan = Plan {
             content: Content::Track("TR_a".into()),
             store: None,
+            has_default_store: false,
             has_manifest: true,
             filepath: filepath.to_owned(),
         };

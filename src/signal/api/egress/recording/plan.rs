@@ -5,6 +5,8 @@ use livekit_protocol as proto;
 use proto::egress_info::Request;
 pub use proto::{AudioMixing, AzureBlobUpload, GcpUpload, S3Upload};
 
+use crate::config::RecordingConfig;
+
 /// The sentence that ends the error for a request that neither a node nor a worker takes.
 pub(in crate::api) const ABILITIES: &str = "Nodes record a room's audio as Ogg, or one Opus, G.711, VP8, VP9 or H.264 track, as one file in S3, GCS, Azure or `recording.directory`";
 /// LiveKit's bitrate for audio, in bits per second.
@@ -35,6 +37,58 @@ pub enum Store {
     Azure(AzureBlobUpload),
 }
 
+impl std::fmt::Debug for Store {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.bucket().fmt(f)
+    }
+}
+
+impl Store {
+    /// Identifies the bucket or container.
+    fn bucket(&self) -> [&str; 3] {
+        match self {
+            Self::S3(store) => ["s3", &store.endpoint, &store.bucket],
+            Self::Gcs(store) => ["gcs", "", &store.bucket],
+            Self::Azure(store) => ["azure", &store.account_name, &store.container_name],
+        }
+    }
+
+    /// Whether it has a secret. The default store without one uses the machine's cloud role.
+    #[must_use]
+    pub fn has_credentials(&self) -> bool {
+        !match self {
+            Self::S3(store) => &store.secret,
+            Self::Gcs(store) => &store.credentials,
+            Self::Azure(store) => &store.account_key,
+        }
+        .is_empty()
+    }
+
+    /// Returns this default store, if a request names no store, or this bucket without credentials.
+    ///
+    /// Only the properties of the file come from the request. So the operator's credentials reach no other address.
+    fn standing_in_for(&self, requested: Option<&Self>) -> Option<Self> {
+        let Some(requested) = requested else {
+            return Some(self.clone());
+        };
+        let mut names = requested.bucket().into_iter().zip(self.bucket());
+        if requested.has_credentials()
+            || !names.all(|(theirs, own)| theirs.is_empty() || theirs == own)
+        {
+            return None;
+        }
+        Some(match (self, requested) {
+            (Self::S3(own), Self::S3(theirs)) => Self::S3(Box::new(S3Upload {
+                metadata: theirs.metadata.clone(),
+                tagging: theirs.tagging.clone(),
+                content_disposition: theirs.content_disposition.clone(),
+                ..S3Upload::clone(own)
+            })),
+            _ => self.clone(),
+        })
+    }
+}
+
 /// A request that nodes can produce.
 #[derive(Clone)]
 pub struct Plan {
@@ -42,6 +96,8 @@ pub struct Plan {
     pub content: Content,
     /// Where the file goes. `None` means `recording.directory`.
     pub store: Option<Store>,
+    /// Whether that is the operator's `recording.storage`.
+    pub has_default_store: bool,
     /// Whether a manifest is written.
     pub has_manifest: bool,
     pub(super) filepath: String,
@@ -56,6 +112,7 @@ macro_rules! plan {
     ($content:expr, $file:expr, $store:expr, $($kind:ident)::+) => {
         Plan {
             content: $content,
+            has_default_store: false,
             has_manifest: !$file.disable_manifest,
             filepath: $file.filepath.clone(),
             store: match $store {
@@ -72,15 +129,11 @@ macro_rules! plan {
 impl Plan {
     /// Identifies the bucket or container. `None` means `recording.directory`.
     pub(super) fn bucket(&self) -> Option<[&str; 3]> {
-        Some(match self.store.as_ref()? {
-            Store::S3(store) => ["s3", &store.endpoint, &store.bucket],
-            Store::Gcs(store) => ["gcs", "", &store.bucket],
-            Store::Azure(store) => ["azure", &store.account_name, &store.container_name],
-        })
+        self.store.as_ref().map(Store::bucket)
     }
 
-    pub(super) fn of(request: Option<Request>) -> Result<Self, Refusal> {
-        let plan = match request {
+    pub(super) fn of(request: Option<Request>, config: &RecordingConfig) -> Result<Self, Refusal> {
+        let mut plan = match request {
             Some(Request::RoomComposite(request)) => Self::of_composite(request)?,
             Some(Request::Egress(request)) => Self::of_unified(request)?,
             Some(Request::Track(request)) => {
@@ -97,21 +150,27 @@ impl Plan {
             }
             _ => return Err("it is neither a room composite nor a track egress"),
         };
-        let (key, proxy) = match &plan.store {
-            None => return Ok(plan),
-            Some(Store::S3(store)) => {
-                require(store.assume_role_arn.is_empty(), "its store needs a role")?;
-                require(
-                    !(store.region.is_empty() && store.endpoint.is_empty()),
-                    "its store has neither region nor endpoint",
-                )?;
-                (&store.secret, &store.proxy)
-            }
-            Some(Store::Gcs(store)) => (&store.credentials, &store.proxy),
-            Some(Store::Azure(store)) => (&store.account_key, &None),
+        let (role, proxy) = match &plan.store {
+            Some(Store::S3(store)) => (&*store.assume_role_arn, &store.proxy),
+            Some(Store::Gcs(store)) => ("", &store.proxy),
+            _ => ("", &None),
         };
-        require(!key.is_empty(), "it has no credentials for its store")?;
+        require(role.is_empty(), "its store needs a role")?;
         require(proxy.is_none(), "its store has a proxy")?;
+        let default = config.storage.as_ref();
+        if let Some(store) = default.and_then(|own| own.standing_in_for(plan.store.as_ref())) {
+            plan.store = Some(store);
+            plan.has_default_store = true;
+        } else if let Some(store) = &plan.store {
+            require(
+                store.has_credentials(),
+                "it has no credentials for its store, which is not `recording.storage`",
+            )?;
+            require(
+                !matches!(store, Store::S3(store) if store.region.is_empty() && store.endpoint.is_empty()),
+                "its store has neither region nor endpoint",
+            )?;
+        }
         Ok(plan)
     }
 
@@ -247,13 +306,53 @@ mod tests {
 
     use super::*;
 
+    fn plan(info: Value, config: &RecordingConfig) -> Result<Plan, Refusal> {
+        let info = crate::json::from_value::<proto::EgressInfo>(info).expect("valid");
+        Plan::of(info.request, config)
+    }
+
     fn content(info: Value) -> Result<Content, Refusal> {
-        Plan::of(
-            crate::json::from_value::<proto::EgressInfo>(info)
-                .expect("valid")
-                .request,
-        )
-        .map(|plan| plan.content)
+        plan(info, &RecordingConfig::default()).map(|plan| plan.content)
+    }
+
+    #[test]
+    fn no_request_sends_the_default_credentials_elsewhere() {
+        let own = S3Upload {
+            bucket: "calls".into(),
+            region: "here".into(),
+            secret: "the operator's".into(),
+            ..Default::default()
+        };
+        let config = RecordingConfig {
+            storage: Some(Store::S3(own.clone().into())),
+            ..Default::default()
+        };
+        let store = |file: Value| {
+            let request = json!({"room_composite": {"audio_only": true, "file_outputs": [file]}});
+            match plan(request, &config).ok()?.store? {
+                Store::S3(store) => Some(*store),
+                other => panic!("{other:?}"),
+            }
+        };
+        for same in [
+            json!({}),
+            json!({"s3": {}}),
+            json!({"s3": {"bucket": "calls", "region": "there"}}),
+        ] {
+            assert_eq!(store(same), Some(own.clone()));
+        }
+        for other in [
+            json!({"s3": {"bucket": "calls", "endpoint": "https://a.test"}}),
+            json!({"s3": {"bucket": "other", "region": "here"}}),
+            json!({"s3": {"bucket": "calls", "proxy": {"url": "http://a.test"}}}),
+            json!({"gcp": {"bucket": "calls"}}),
+        ] {
+            assert_eq!(store(other), None);
+        }
+        let theirs =
+            store(json!({"s3": {"bucket": "calls", "endpoint": "https://a.test", "secret": "s"}}));
+        assert_eq!(theirs.map(|store| store.secret).as_deref(), Some("s"));
+        assert!(!format!("{config:?}").contains("operator"));
     }
 
     #[test]
