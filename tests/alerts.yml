@@ -184,6 +184,15 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'flotilla_recording_disk_bytes{job="flotilla-bad", stat="spare"}', values: 9000000000-100000000x20 }
+      - { series: 'flotilla_recording_disk_bytes{job="flotilla-good", stat="spare"}', values: 9000000000-1000000x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaRecordingDiskLow", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
       - { series: 'flotilla_session_panics_total{job="flotilla-bad"}', values: 0+0x20 }
       - { series: 'flotilla_shard_panics_total{job="flotilla-bad"}', values: 0+0x9 1+0x10 }
       - { series: 'flotilla_session_panics_total{job="flotilla-good"}', values: 0+0x20 }

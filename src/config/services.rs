@@ -99,6 +99,7 @@ struct RecordingSection {
     workers_only: bool,
     directory: Option<std::path::PathBuf>,
     storage: crate::storage::StorageSection,
+    copy_composites: bool,
     max_per_node: Option<usize>,
     min_free_mb: Option<u64>,
     max_file_mb: Option<std::num::NonZeroU64>,
@@ -121,6 +122,7 @@ impl RecordingSection {
         }
         Ok(RecordingConfig {
             storage,
+            copies_composites: self.copy_composites,
             workers_only: self.workers_only,
             directory: directory
                 .map_err(|why| ConfigError::value("recording.directory", why.to_string()))?,

@@ -33,7 +33,7 @@ pub struct Recording {
     /// The room at the start.
     #[cbor(n(2), tag(17))]
     pub room: RoomSid,
-    /// The track of a track egress, once it is known.
+    /// The track that names the file, once it is known. A mix has none.
     #[cbor(n(3), tag(17))]
     pub track: Option<RecordedTrack>,
     /// With alternating channels, whether each current track is on the right one.

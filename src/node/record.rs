@@ -18,7 +18,9 @@ use flotilla_model::operation::{Operation, Stage};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::recording::MIX_COST;
 use flotilla_raft::{Group, ProposeError};
-use flotilla_signal::api::egress::recording::{self, Change, Content, EgressInfo, Plan, Progress};
+use flotilla_signal::api::egress::recording::{
+    self, Change, Content, EgressInfo, Plan, Progress, Search,
+};
 use flotilla_signal::api::{ApiError, Code};
 use flotilla_signal::id_source::IdSource;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -44,6 +46,8 @@ use output::Output;
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How long a track egress waits for its track, as in LiveKit.
 const TRACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a participant's file waits for video, whose codec chooses its type. The engine keeps the audio for 2 s.
+const VIDEO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of the metric of the disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a stopping node waits for its files.
@@ -309,7 +313,7 @@ impl Egress {
                 ..Progress::default()
             };
             let space = unused.check(&runner.config.recording);
-            // Nodes of 0.1.0 do not note who has passed it on, so full disks would pass it in a circle.
+            // Nodes of 0.1.0 do not note which nodes have passed it on, so full disks would pass it in a circle.
             let is_full = permit.is_err() || space.is_err() && runner.state().all_read(18);
             if is_full && self.pass_on().await == Some(true) {
                 return None;
@@ -352,25 +356,8 @@ impl Egress {
 
     /// Waits until the file has a name. Returns `None` if the recording ends or moves before that.
     async fn prepare(&self, plan: Plan) -> Result<Option<Arc<Output>>, ApiError> {
-        if let Content::Track(sid) = &plan.content
-            && self.info().file_results.is_empty()
-        {
-            let find =
-                |state: &State| Some(plan.find_track(state.recorded_room(self.active(state)?)?));
-            let _ = timeout(
-                TRACK_TIMEOUT,
-                self.node
-                    .group()
-                    .watch_until(|state| find(state) != Some(Ok(None))),
-            )
-            .await;
-            let change = match find(&self.node.runner.state()).transpose()? {
-                Some(track) => Change::Track(track.ok_or_else(|| {
-                    ApiError::new(Code::NotFound, format!("track {sid} not found"))
-                })?),
-                None => Change::End(recording::SOURCE_CLOSED),
-            };
-            self.commit(change).await;
+        if !matches!(plan.content, Content::Mix(..)) && self.info().file_results.is_empty() {
+            self.commit(self.find_track(&plan).await?).await;
         }
         if self.active(&self.node.runner.state()).is_some() {
             self.take_own_name(&plan).await;
@@ -378,6 +365,26 @@ impl Egress {
         let file = self.info().file_results.into_iter().next();
         file.map(|file| Output::new(self.clone(), plan, file.filename).map(Arc::new))
             .transpose()
+    }
+
+    /// Waits for the track that names the file, and returns the change that follows.
+    async fn find_track(&self, plan: &Plan) -> Result<Change, ApiError> {
+        let find = |state: &State| Some(plan.find_track(state.recorded_room(self.active(state)?)?));
+        let group = self.node.group();
+        let is_present = |state: &State| !matches!(find(state), Some(Ok(Search::Absent(_))));
+        let _ = timeout(TRACK_TIMEOUT, group.watch_until(is_present)).await;
+        group
+            .watch_until(|state| find(state) != Some(Ok(Search::Unpublished)))
+            .await;
+        let has_video = |state: &State| !matches!(find(state), Some(Ok(Search::LacksVideo(_))));
+        let _ = timeout(VIDEO_TIMEOUT, group.watch_until(has_video)).await;
+        match find(&self.node.runner.state()).transpose()? {
+            Some(Search::Complete(track) | Search::LacksVideo(track)) => Ok(Change::Track(track)),
+            Some(Search::Absent(what)) => {
+                Err(ApiError::new(Code::NotFound, format!("{what} not found")))
+            }
+            Some(Search::Unpublished) | None => Ok(Change::End(recording::SOURCE_CLOSED)),
+        }
     }
 
     /// Renames the file if it would replace another recording's. The state must be up to date.

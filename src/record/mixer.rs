@@ -18,6 +18,8 @@ const CONCEAL_UNIT: i64 = 120;
 const SILENCE_MAX: f32 = 1.0 / 65_536.0;
 /// Number of silent frames that are encoded, until the encoder's delay and overlap are empty.
 const SILENT_FRAMES: u32 = 3;
+/// The flag of a stereo packet in its first byte (RFC 6716 §3.1).
+const STEREO: u8 = 0x04;
 /// Maximum size of an Opus packet with one frame (RFC 6716 §3.2.1).
 const PACKET_BYTES_MAX: usize = 1276;
 
@@ -69,6 +71,8 @@ pub(crate) struct Input {
     side: Side,
     /// Created for the first packet, because it is large.
     opus: Option<Box<OpusDecoder>>,
+    /// Whether a stereo packet has come. The library's mono decoder would cancel some of its bands.
+    is_stereo: bool,
     /// The time after the last mixed sample, and that sample.
     end: i64,
     last: [f32; 2],
@@ -80,6 +84,7 @@ impl Input {
             codec,
             side,
             opus: None,
+            is_stereo: false,
             end: 0,
             last: [0.0; 2],
         }
@@ -99,7 +104,7 @@ impl Input {
     }
 
     fn channels(&self) -> usize {
-        1 + usize::from(self.side == Side::Both && self.codec == AudioCodec::Opus)
+        1 + usize::from(self.is_stereo)
     }
 
     /// Decodes `samples` from a packet or, with `is_lost`, those before it.
@@ -132,6 +137,10 @@ impl Input {
         is_lost: bool,
         pcm: &mut Vec<f32>,
     ) -> Option<()> {
+        if !self.is_stereo && payload.first().is_some_and(|toc| toc & STEREO != 0) {
+            self.is_stereo = true;
+            self.opus = None;
+        }
         let channels = self.channels();
         pcm.resize(samples * channels, 0.0);
         // A decoder that has panicked or diverged is not used again.
@@ -163,7 +172,7 @@ pub(crate) struct Mixer {
     encoder: Box<OpusEncoder>,
     /// The time of the first sample in `sum`.
     pub(crate) time: i64,
-    sum: Vec<[f32; 2]>,
+    pub(crate) sum: Vec<[f32; 2]>,
     pcm: Vec<f32>,
     silent_frames: u32,
 }
@@ -218,17 +227,15 @@ impl Mixer {
     /// Adds the decoded samples from `start` to `end`. Linear interpolation fits them into that time.
     fn add_pcm(&mut self, input: &mut Input, start: i64, end: i64) {
         let channels = input.channels();
-        let [left, right] = match input.side {
-            Side::Both => [1.0, 1.0],
-            Side::Left => [1.0, 0.0],
-            Side::Right => [0.0, 1.0],
-        };
         let count = self.pcm.len() / channels;
         let sample = |index: usize| {
-            [
-                left * self.pcm[index * channels],
-                right * self.pcm[(index + 1) * channels - 1],
-            ]
+            let [left, right] =
+                [index * channels, (index + 1) * channels - 1].map(|at| self.pcm[at]);
+            match input.side {
+                Side::Both => [left, right],
+                Side::Left => [(left + right) / 2.0, 0.0],
+                Side::Right => [0.0, (left + right) / 2.0],
+            }
         };
         let length = (end - start) as usize;
         let first = start.max(input.end).max(self.time);

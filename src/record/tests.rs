@@ -249,6 +249,45 @@ fn malformed_and_repeated_packets_cost_only_themselves() {
 }
 
 #[test]
+fn stereo_stream_on_one_channel_is_the_mean_of_its_own_two() {
+    // At a low bitrate, Opus codes opposite channels as one, with an inverted phase.
+    let mut encoder = OpusEncoder::new(48_000, 2, Application::Audio).expect("valid");
+    encoder.bitrate_bps = 48_000;
+    let mut decoder = OpusDecoder::new(48_000, 2).expect("valid");
+    let mut input = crate::mixer::Input::new(AudioCodec::Opus, Side::Left);
+    let mut mixer = crate::mixer::Mixer::new(128_000);
+    let mut expected = Vec::new();
+    let mut noise = std::iter::successors(Some(1u32), |seed| {
+        Some(seed.wrapping_mul(69_069).wrapping_add(1))
+    });
+    for index in 0..25 {
+        let samples = noise
+            .by_ref()
+            .take(960)
+            .map(|seed| seed as i32 as f32 / 1e10);
+        let mut pcm = Vec::from_iter(samples.map(|sample| [sample, -0.5 * sample]));
+        let mut payload = [0; 1276];
+        let length = encoder
+            .encode(pcm.as_flattened(), 960, &mut payload)
+            .expect("valid");
+        decoder
+            .decode(&payload[..length], 960, pcm.as_flattened_mut())
+            .expect("valid");
+        expected.extend(pcm.iter().map(|[left, right]| [(left + right) / 2.0, 0.0]));
+        let packet = crate::jitter::Packet {
+            sequence: 0,
+            timestamp: 0,
+            marker: false,
+            payload: Bytes::copy_from_slice(&payload[..length]),
+            length: 960,
+            time: index * 960,
+        };
+        assert_eq!(mixer.add(&mut input, &packet, false), Some(true));
+    }
+    assert!(mixer.sum == expected);
+}
+
+#[test]
 fn g711_keeps_its_length() {
     let mut recorder = Recorder::copying(OGG);
     recorder.set_streams(&[Source {

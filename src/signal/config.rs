@@ -5,12 +5,21 @@ use std::time::Duration;
 
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::Client;
+use flotilla_model::participant::Participant;
+use flotilla_model::room::Room;
 use flotilla_model::room::{RoomOptions, RoomSetup};
 
 use crate::ice_servers::IceServer;
 use crate::quirks::has_rust_core;
 use crate::seal::Cipher;
 use crate::token::Keys;
+
+mod store;
+
+pub use store::Store;
+
+/// Number of one token's tracks that automatic egress records at once.
+pub(crate) const RECORDED_TRACKS_MAX: usize = 16;
 
 /// The LiveKit server version that Flotilla is compatible with. Clients enable features by server
 /// version, so they receive this value instead of Flotilla's own version.
@@ -150,7 +159,9 @@ pub struct RecordingConfig {
     /// The absolute path of the folder for requests without a store.
     pub directory: Option<std::path::PathBuf>,
     /// The store for those requests instead. Without credentials, it takes the machine's cloud role.
-    pub storage: Option<crate::api::egress::recording::Store>,
+    pub storage: Option<Store>,
+    /// Whether nodes take participant and track composite egresses, whose media they copy.
+    pub copies_composites: bool,
     /// Number of mixes with which a node is full.
     pub max_per_node: usize,
     /// The bytes that recordings leave free on their disk. `None` chooses them by its size.
@@ -165,12 +176,40 @@ pub struct RecordingConfig {
     pub store_timeout: Duration,
 }
 
+impl RecordingConfig {
+    /// Returns why `room` refuses another track of `publisher`, whose session has `own_tracks`.
+    pub(crate) fn track_refusal(
+        &self,
+        (room, publisher): (&Room, &Participant),
+        own_tracks: usize,
+        is_encrypted: bool,
+    ) -> Option<&'static str> {
+        let present = || room.participants.values();
+        let is_recorded =
+            || room.services.egress.is_some() || present().any(|one| one.is_recorder());
+        if !(self.refuses_unrecordable_tracks && is_recorded()) {
+            return None;
+        }
+        let connections = present().filter(|other| {
+            other.sid != publisher.sid && other.token_identity() == publisher.token_identity()
+        });
+        let tracks = own_tracks + connections.map(|other| other.tracks.len()).sum::<usize>();
+        if is_encrypted {
+            Some("this room is recorded, and refuses end-to-end encrypted tracks")
+        } else {
+            (tracks >= RECORDED_TRACKS_MAX)
+                .then_some("this room is recorded, and takes 16 tracks of a participant")
+        }
+    }
+}
+
 impl Default for RecordingConfig {
     fn default() -> Self {
         Self {
             workers_only: false,
             directory: None,
             storage: None,
+            copies_composites: false,
             max_per_node: 50,
             min_free_bytes: None,
             // An upload to S3 has at most 10,000 parts, which hold 52 GB.

@@ -32,6 +32,7 @@ const NODE: &[&str] = &[
     "proposal",
     "secret",
     "connector",
+    "disk",
     "tls",
     "clock",
 ];

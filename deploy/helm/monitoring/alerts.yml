@@ -136,6 +136,14 @@ groups:
           summary: "A webhook event has waited for {{ $value | humanizeDuration }}."
           runbook_url: docs/runbook.md#webhooks-are-not-delivered
 
+      - alert: FlotillaRecordingDiskLow
+        expr: predict_linear(flotilla_recording_disk_bytes{stat="spare"}[30m], 4 * 3600) < 100e6
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The recordings of {{ $labels.instance }} will have no disk space within four hours."
+          runbook_url: docs/runbook.md#the-disk-of-the-recordings-fills
+
       - alert: FlotillaPanic
         expr: increase(flotilla_session_panics_total[15m]) + increase(flotilla_shard_panics_total[15m]) > 0
         labels: { severity: warning }

@@ -94,6 +94,12 @@ pub(super) const KEYS: &[Key] = &[
         "Send every egress to LiveKit's egress worker.",
     ),
     node(
+        "recording.copy_composites",
+        "true or false",
+        "false",
+        "Nodes take participant and track composite egresses, and copy their audio and video into one file. Set it on all nodes.",
+    ),
+    node(
         "recording.max_per_node",
         "number",
         "50",

@@ -12,7 +12,7 @@ use flotilla_model::operation::Stage;
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 use flotilla_record::{AudioCodec, Codec, Media, Recorder, Side, Source};
-use flotilla_signal::api::egress::recording::{Change, Content, Course, Progress, course};
+use flotilla_signal::api::egress::recording::{Action, Change, Content, Progress, next_action};
 use flotilla_signal::api::{ApiError, Code};
 use flotilla_signal::media::Target;
 use tokio::sync::{Semaphore, mpsc};
@@ -47,6 +47,8 @@ struct Capture<'a> {
     chunks: mpsc::UnboundedSender<Queued>,
     queued_bytes: Arc<Semaphore>,
     channels: BTreeMap<TrackSid, bool>,
+    /// The video track so far, and the file's video codec.
+    video: Option<(Option<TrackSid>, String)>,
     /// The tracks of the last selection's room. Only a newer one is recorded from its beginning.
     announced: BTreeSet<TrackSid>,
     problem: Option<String>,
@@ -110,6 +112,9 @@ impl<'a> Capture<'a> {
             chunks,
             queued_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
             channels: operation.recording.as_ref()?.channels.clone(),
+            video: (output.track.as_ref())
+                .filter(|track| Codec::of_video(&track.mime).is_some())
+                .map(|track| (None, track.mime.clone())),
             announced: BTreeSet::new(),
             problem: None,
             progress: Progress::default(),
@@ -130,20 +135,20 @@ impl<'a> Capture<'a> {
             let state = egress.node.runner.state();
             let recording = (&egress.id, &self.output.plan.content);
             let is_stopping = *egress.is_stopping.borrow();
-            match course(
+            match next_action(
                 &state,
                 egress.node.runner.config.node,
                 recording,
                 is_stopping,
             ) {
-                Course::Record(room, me) => self.select(room, me)?,
-                Course::Moved => {
+                Action::Record(room, me) => self.select(room, me)?,
+                Action::Moved => {
                     self.advance(false).await?;
                     tokio::time::sleep(OVERLAP).await;
                     return Ok(None);
                 }
-                Course::Ended => return Ok(None),
-                Course::End(reason) => return Ok(Some(reason)),
+                Action::Ended => return Ok(None),
+                Action::End(reason) => return Ok(Some(reason)),
             }
             self.subscribe().await;
             let seen = version(&state);
@@ -175,14 +180,17 @@ impl<'a> Capture<'a> {
 
     fn select(&mut self, room: &Room, me: &Participant) -> Result<(), ApiError> {
         let before = self.channels.clone();
-        let selection = self.output.plan.select(room, me, &mut self.channels);
+        let selection = self
+            .output
+            .plan
+            .select((room, me), &mut self.channels, &mut self.video);
         if self.channels != before {
             self.egress.report(Change::Channels(self.channels.clone()));
         }
         if let Some(problem) = selection.problem
             && self.problem.as_ref() != Some(&problem)
         {
-            if self.output.track.is_some() {
+            if let Content::Track(_) = self.output.plan.content {
                 return Err(ApiError::new(Code::InvalidArgument, problem));
             }
             self.egress
@@ -191,7 +199,12 @@ impl<'a> Capture<'a> {
         let known = std::mem::take(&mut self.subscriptions.streams);
         let mut inputs = Vec::new();
         for (track, mime, is_right) in selection.tracks {
-            let mime = self.output.track.as_ref().map_or(mime, |first| &first.mime);
+            // A file keeps its first video codec, although a publisher may add another.
+            let first = self
+                .video
+                .as_ref()
+                .filter(|(sid, _)| sid.as_ref() == Some(&track.sid));
+            let mime = first.map_or(mime, |(_, mime)| mime);
             let codec = AudioCodec::from_mime(mime);
             let stream = known
                 .iter()

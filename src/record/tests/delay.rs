@@ -187,6 +187,6 @@ fn video_keeps_its_frame_times_through_stalls() {
     let written = frames(VP8, &record(&mut copying(VP8), packets, 21));
     assert_eq!(written.len(), sent.len());
     for (frame, (at, _)) in written.iter().zip(&sent) {
-        assert!((frame.time / 90 - *at as i64).abs() <= 10, "{at}");
+        assert!((frame.time / 48 - *at as i64).abs() <= 10, "{at}");
     }
 }

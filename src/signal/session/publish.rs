@@ -22,7 +22,6 @@ use super::core::Core;
 use super::live::Live;
 use super::proposals::Purpose;
 use super::{CommitError, rejoin};
-use crate::api::egress::recording::track_refusal;
 use crate::convert;
 use crate::media;
 use crate::whip::Ranking;
@@ -342,8 +341,7 @@ impl Live {
         if self.published.tracks.len() >= limits.tracks_max {
             return Err((Reason::LimitExceeded, "too many tracks"));
         }
-        let refusal = track_refusal(
-            &core.config.recording,
+        let refusal = core.config.recording.track_refusal(
             (&self.room, &self.me),
             self.published.tracks.len(),
             request.encryption != proto::encryption::Type::None as i32,

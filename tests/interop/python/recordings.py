@@ -12,10 +12,13 @@ import subprocess
 import sys
 import time
 
+import aiohttp.web
 import av
 import minio
 import numpy
 import urllib3
+import yarl
+from aiohttp.test_utils import TestServer
 from cluster import Cluster, free_port
 from driver import JS
 from livekit import api, rtc
@@ -73,6 +76,25 @@ class S3:
 
     def upload(self, key="recorder", secret=S3_SECRET):
         return api.S3Upload(bucket=BUCKET, endpoint=f"http://{self.address}", force_path_style=True, access_key=key, secret=secret)
+
+    @contextlib.asynccontextmanager
+    async def with_rules(self, refusal, headers=None):
+        """Yields the endpoint of a proxy. `refusal` maps a request and its body to a status, or to `None` if it may pass.
+
+        The proxy adds `headers` to each response."""
+
+        async def handle(request):
+            body = await request.read()
+            if status := refusal(request, body):
+                return aiohttp.web.Response(status=status)
+            url = yarl.URL(f"http://{self.address}{request.raw_path}", encoded=True)
+            async with session.request(request.method, url, headers=request.headers, data=body) as answer:
+                return aiohttp.web.Response(status=answer.status, headers={**answer.headers, **(headers or {})}, body=await answer.read())
+
+        application = aiohttp.web.Application(client_max_size=1 << 24)
+        application.router.add_route("*", "/{path:.*}", handle)
+        async with aiohttp.ClientSession(skip_auto_headers=["Content-Type"]) as session, TestServer(application) as server:
+            yield f"http://127.0.0.1:{server.port}"
 
     def names(self, room):
         return sorted(one.object_name for one in self.client.list_objects(BUCKET, f"{room}/", recursive=True) if not one.is_dir)
@@ -164,11 +186,11 @@ async def lossy_uplink(node, loss, delays, upstream=None, held_until=lambda now:
 
 
 class Audio:
-    """An Ogg Opus file, decoded by FFmpeg. Its timestamps must agree with the number of its samples."""
+    """The Opus track of a file, decoded by FFmpeg. Its timestamps must agree with the number of its samples."""
 
     def __init__(self, path):
         with av.open(str(path)) as file:
-            assert (file.format.name, file.streams.audio[0].rate) == ("ogg", SAMPLE_RATE)
+            assert pathlib.Path(path).suffix[1:] in file.format.name and file.streams.audio[0].rate == SAMPLE_RATE
             self.channels = numpy.concatenate([frame.to_ndarray() for frame in file.decode(audio=0)], axis=1)
             self.seconds = self.channels.shape[1] / SAMPLE_RATE
             assert abs(file.duration / av.time_base - self.seconds) < 0.05, (file.duration, self.seconds)
@@ -207,3 +229,8 @@ def video_frames(path):
 def play_in_chromium(*paths):
     """Returns for each file the `seconds` played, the video `frames`, and the seconds of audio `decoded`."""
     return json.loads(subprocess.check_output(["node", JS / "play_file.mjs", *paths], timeout=180))
+
+
+def seek_in_browsers(*paths):
+    """Returns for each browser and file the `duration`, the `position` after a seek to two thirds, and the bytes `loaded`."""
+    return json.loads(subprocess.check_output(["node", JS / "seek_file.mjs", *paths], timeout=300))

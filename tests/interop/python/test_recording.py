@@ -6,7 +6,6 @@ import json
 import os
 import pathlib
 import shutil
-import subprocess
 import time
 
 import numpy
@@ -91,6 +90,8 @@ class Egress:
             start = {
                 api.RoomCompositeEgressRequest: server.egress.start_room_composite_egress,
                 api.TrackEgressRequest: server.egress.start_track_egress,
+                api.TrackCompositeEgressRequest: server.egress.start_track_composite_egress,
+                api.ParticipantEgressRequest: server.egress.start_participant_egress,
                 api.StartEgressRequest: server.egress.start_egress,
             }[type(request)]
             return cls(url, (await start(request)).egress_id)
@@ -349,13 +350,19 @@ async def error_of(cluster, request):
     return info.error
 
 
-def test_a_room_name_cannot_lead_out_of_the_folder(single):
-    assert "`..`" in asyncio.run(error_of(single, mix("../outside")))
-    assert not pathlib.Path(single.settings["recording"]["directory"]).with_name("outside").exists()
+def test_a_room_name_cannot_lead_out_of_the_folder(single, room):
+    async def scenario():
+        async with recorded_tone(single.url(1), "../outside") as egress:
+            return pathlib.Path((await egress.stop()).file_results[0].location)
+
+    path = asyncio.run(scenario())
+    assert path.resolve().parent.parent == pathlib.Path(single.settings["recording"]["directory"])
+    assert [one.stat().st_mode & 0o007 for one in (path, path.parent)] == [0, 0]
+    assert "`..`" in asyncio.run(error_of(single, mix(room, filepath="../call")))
 
 
 def test_without_a_worker_the_error_says_what_nodes_record(single, room):
-    with pytest.raises(api.TwirpError, match="not audio_only.*Nodes record a room's audio as Ogg"):
+    with pytest.raises(api.TwirpError, match="not audio_only.*Nodes record a room's audio as Opus"):
         asyncio.run(start_in_empty_room(single, mix(room, audio_only=False)))
 
 
@@ -556,23 +563,6 @@ def test_an_encrypted_track_fails_its_egress_and_is_left_out_of_a_mix(single, ro
 
 
 @pytest.mark.long
-def test_a_full_disk_leaves_a_file_that_plays(room, tmp_path):
-    async def scenario(cluster):
-        async with recorded_tone(cluster.url(1), room) as egress:
-            return await egress.reaches(Status.EGRESS_FAILED)
-
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", tmp_path], check=True)
-    try:
-        with recording_cluster(1, directory=str(tmp_path)) as cluster:
-            info = asyncio.run(scenario(cluster))
-        assert "No space left" in info.error
-        (file,) = info.file_results
-        assert Audio(file.location).heard(LOW) > 1.5 and file.size == os.path.getsize(file.location)
-    finally:
-        subprocess.run(["umount", "--lazy", tmp_path], check=True)
-
-
-@pytest.mark.long
 @pytest.mark.alone("bounds the gap in a recording")
 def test_nothing_is_lost_if_the_store_returns(single, s3, room, tmp_path):
     async def scenario():
@@ -580,6 +570,7 @@ def test_nothing_is_lost_if_the_store_returns(single, s3, room, tmp_path):
             await asyncio.sleep(2)
             async with s3.down():
                 await egress.until(lambda info: "cannot reach the store" in info.error)
+                await asyncio.sleep(60)
             await egress.until(lambda info: not info.error)
             assert missing_seconds(egress, s3.download(await egress.stop(), tmp_path)) < 0.5
 

@@ -7,12 +7,8 @@ use std::collections::BTreeMap;
 use flotilla_model::command::{Command, Join, Rehome, Rejection};
 use flotilla_model::id::{NodeId, ParticipantSid, TrackSid, UnixMillis};
 use flotilla_model::operation::{Operation, OperationCommand, Stage};
-use flotilla_model::participant::Participant;
 use flotilla_model::permission::Permission;
 use flotilla_model::recording::{RecordedTrack, Recording};
-use flotilla_model::room::Room;
-use flotilla_model::routing::is_subscribed;
-use flotilla_model::track::{Encryption, Kind, Track};
 use livekit_protocol as proto;
 use proto::EgressStatus as Status;
 use proto::participant_info::Kind as ParticipantKind;
@@ -25,14 +21,14 @@ use crate::api::{ApiError, Code};
 use crate::convert::nanos;
 use crate::session::CommitError;
 
-mod course;
+mod lifecycle;
 mod limits;
 mod names;
 mod plan;
+mod tracks;
 
-pub use course::{Course, SOURCE_CLOSED, course, own_name};
+pub use lifecycle::{Action, SOURCE_CLOSED, next_action, own_name};
 pub(super) use limits::is_temporary;
-pub(crate) use limits::track_refusal;
 pub use limits::{Disk, LIMIT_REACHED, Progress};
 pub use names::{Layout, check_path, next_part, sibling, with_suffix};
 pub(super) use plan::ABILITIES;
@@ -40,13 +36,12 @@ use plan::Refusal;
 pub use plan::{
     AudioMixing, AzureBlobUpload, BITRATE_BPS, Content, GcpUpload, Plan, S3Upload, Store,
 };
+pub use tracks::{Search, Selection};
 
 /// LiveKit's end reason for `StopEgress`.
 pub const STOPPED: &str = "StopEgress API";
 /// A shorter time between two parts is not reported as missing, in nanoseconds.
 const GAP_MIN_NS: i64 = 100_000_000;
-/// Maximum number of tracks in a mix. Muted ones give way first, and then those of the participants with most.
-const TRACKS_MAX: usize = 128;
 
 /// A step in the life of a recording.
 #[derive(Clone, Debug)]
@@ -55,7 +50,7 @@ pub enum Change {
     Node(NodeId),
     /// The same, because the reporting node is full.
     PassOn(NodeId),
-    /// The track of a track egress has appeared.
+    /// The track that names the file has appeared.
     Track(RecordedTrack),
     /// The new value of [`Recording::channels`].
     Channels(BTreeMap<TrackSid, bool>),
@@ -89,7 +84,7 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
             "it has no store, and neither `recording.directory` nor `recording.storage` is set",
         );
     }
-    if plan.has_default_store && !context.state.all_read(18) {
+    if plan.is_new && !context.state.all_read(18) {
         return Err("a node of an older version could not continue it");
     }
     let room = context
@@ -97,9 +92,13 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
         .rooms
         .get(&flotilla_model::id::RoomName::from(info.room_name.as_str()))
         .ok_or("it has no room")?;
-    let track = plan
+    let track = match plan
         .find_track(room)
-        .or(Err("its track has another codec"))?;
+        .or(Err("its track has another codec"))?
+    {
+        Search::Complete(track) => Some(track),
+        _ => None,
+    };
     let mut started = EgressInfo {
         // An automatic egress began with its room or track.
         started_at: match info.started_at {
@@ -197,7 +196,7 @@ pub fn apply(context: Context<'_>, egress: &Operation, change: &Change) -> Optio
     let new = changed(context, egress, change)?;
     let is_interrupted = egress.automatic.is_some()
         && egress.stage < Stage::Ending
-        && course::is_interruption(change)
+        && lifecycle::is_interruption(change)
         && !context.state.is_stopped(egress);
     Some(if is_interrupted {
         Command::Operation(OperationCommand::Interrupt(
@@ -433,7 +432,7 @@ pub fn enter(
             create: None,
             name: String::new(),
             metadata: String::new(),
-            attributes: course::attributes(egress),
+            attributes: lifecycle::attributes(egress),
             kind_details: Vec::new(),
             client: Default::default(),
             setup: None,
@@ -441,19 +440,6 @@ pub fn enter(
             audience_after: None,
         }))),
     }
-}
-
-/// The tracks that a recording takes now.
-#[derive(Debug, Default)]
-pub struct Selection<'a> {
-    /// Each with its lower-case MIME type. With two channels, the flag says whether it is on the right one.
-    pub tracks: Vec<(&'a Track, &'a str, Option<bool>)>,
-    /// Why a track is left out.
-    pub problem: Option<String>,
-}
-
-fn mime_of(track: &Track) -> Option<&str> {
-    Some(track.codecs.first()?.mime.as_str()).filter(|mime| !mime.is_empty())
 }
 
 impl Plan {
@@ -469,88 +455,5 @@ impl Plan {
                 format!("this node cannot continue the egress, because {why}"),
             )
         })
-    }
-
-    /// Returns the track of a track egress, once its codec is negotiated.
-    ///
-    /// # Errors
-    /// Nodes do not record that codec.
-    pub fn find_track(&self, room: &Room) -> Result<Option<RecordedTrack>, ApiError> {
-        if let Content::Track(sid) = &self.content
-            && let Some((publisher, track)) = room.track(sid)
-            && track.announced
-            && let Some(mime) = mime_of(track)
-        {
-            names::extension(mime).ok_or_else(|| {
-                ApiError::new(
-                    Code::InvalidArgument,
-                    format!("{mime} is not supported. {ABILITIES}"),
-                )
-            })?;
-            return Ok(Some(RecordedTrack {
-                publisher: publisher.identity.clone(),
-                source: track.source,
-                mime: mime.to_owned(),
-            }));
-        }
-        Ok(None)
-    }
-
-    /// Chooses the tracks for `recorder`, and updates the alternating `channels`. A new track gets the emptier one.
-    pub fn select<'a>(
-        &self,
-        room: &'a Room,
-        recorder: &Participant,
-        channels: &mut BTreeMap<TrackSid, bool>,
-    ) -> Selection<'a> {
-        let mut wanted: Vec<_> = room
-            .tracks()
-            .filter(|(publisher, track)| {
-                is_subscribed(recorder, publisher, track)
-                    && match &self.content {
-                        Content::Mix(..) => track.kind == Kind::Audio,
-                        Content::Track(sid) => track.sid == *sid,
-                    }
-            })
-            .collect();
-        wanted.sort_by_key(|(publisher, track)| (track.muted, publisher.joined_at));
-        let mut counts = BTreeMap::<_, usize>::new();
-        wanted.sort_by_cached_key(|(publisher, track)| {
-            let count = counts.entry(publisher.token_identity()).or_default();
-            *count += 1;
-            (track.muted, *count)
-        });
-        channels.retain(|sid, _| room.track(sid).is_some());
-        let mut selection = Selection::default();
-        for (publisher, track) in wanted {
-            let Some(mime) = mime_of(track) else {
-                continue;
-            };
-            if track.encryption != Encryption::None {
-                selection.problem = Some(format!(
-                    "track {} is end-to-end encrypted, and cannot be recorded",
-                    track.sid
-                ));
-            } else if selection.tracks.len() < TRACKS_MAX {
-                let is_left_fuller =
-                    2 * channels.values().filter(|is_right| **is_right).count() < channels.len();
-                selection.tracks.push((
-                    track,
-                    mime,
-                    match self.content {
-                        Content::Mix(AudioMixing::DualChannelAgent, _) => {
-                            Some(publisher.kind != ParticipantKind::Agent as i32)
-                        }
-                        Content::Mix(AudioMixing::DualChannelAlternate, _) => {
-                            Some(*channels.entry(track.sid.clone()).or_insert(is_left_fuller))
-                        }
-                        _ => None,
-                    },
-                ));
-            } else if !track.muted {
-                selection.problem = Some(format!("only {TRACKS_MAX} tracks are mixed at once"));
-            }
-        }
-        selection
     }
 }

@@ -9,7 +9,7 @@ use flotilla_model::room::RoomSetup;
 use flotilla_model::track::{Kind, Source, Track, TrackCodec};
 
 use super::*;
-use crate::api::egress::recording::{self, Change, Content, Course, Plan};
+use crate::api::egress::recording::{self, Action, Change, Content, Plan};
 use crate::api::egress::{fail_pending, pending_delay, start_pending};
 
 /// A room whose automatic egress writes `call.ogg`.
@@ -133,9 +133,9 @@ impl Recorded {
         self.commit(recording::apply(self.context(), &self.get(id), change));
     }
 
-    fn course(&self, id: &EntryId, node: NodeId, is_stopping: bool) -> Course<'_> {
+    fn next_action(&self, id: &EntryId, node: NodeId, is_stopping: bool) -> Action<'_> {
         let content = Content::Mix(Default::default(), 0);
-        recording::course(&self.world.state, node, (id, &content), is_stopping)
+        recording::next_action(&self.world.state, node, (id, &content), is_stopping)
     }
 
     fn own_name(&self, id: &EntryId) -> Option<String> {
@@ -151,16 +151,16 @@ fn successor_follows_a_stopped_node_under_its_own_name_and_reports_the_gap() {
     let first = room.start();
     let node = room.config.node;
     assert!(matches!(
-        room.course(&first, node, false),
-        Course::Record(..)
+        room.next_action(&first, node, false),
+        Action::Record(..)
     ));
-    assert_eq!(room.course(&first, NodeId(99), false), Course::Moved);
+    assert_eq!(room.next_action(&first, NodeId(99), false), Action::Moved);
     assert_eq!(room.own_name(&first), None);
-    let Course::End(reason) = room.course(&first, node, true) else {
+    let Action::End(reason) = room.next_action(&first, node, true) else {
         panic!("it continues")
     };
     room.change(&first, &Change::End(reason));
-    assert_eq!(room.course(&first, node, true), Course::Ended);
+    assert_eq!(room.next_action(&first, node, true), Action::Ended);
     room.change(&first, &Change::Finish(String::new()));
 
     let second = room.start();
@@ -233,12 +233,12 @@ fn mix_has_a_late_participant_although_another_has_too_many_tracks() {
     let id = room.start();
     room.publish("a", 200);
     room.publish("b", 1);
-    let Course::Record(state, me) = room.course(&id, room.config.node, false) else {
+    let Action::Record(state, me) = room.next_action(&id, room.config.node, false) else {
         panic!("it has ended")
     };
     let recording = room.get(&id).recording.clone().expect("is a recording");
     let plan = Plan::open(room.context(), &recording).expect("opens");
-    let selection = plan.select(state, me, &mut Default::default());
+    let selection = plan.select((state, me), &mut Default::default(), &mut None);
     assert!(
         selection
             .tracks
@@ -298,7 +298,9 @@ fn recorded_room_refuses_unrecordable_tracks_only_on_request() {
             .expect("is open");
         let me = state.participants.values().next().expect("has joined");
         let refuses = |(tracks, is_encrypted)| {
-            recording::track_refusal(&room.config.recording, (state, me), tracks, is_encrypted)
+            room.config
+                .recording
+                .track_refusal((state, me), tracks, is_encrypted)
                 .is_some()
         };
         assert_eq!(

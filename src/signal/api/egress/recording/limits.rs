@@ -7,16 +7,13 @@ use flotilla_model::cluster::NodeState;
 use flotilla_model::operation::{Operation, Recorded, Stage};
 use flotilla_model::participant::Participant;
 use flotilla_model::recording::MIX_COST;
-use flotilla_model::room::Room;
 
 use super::plan::Refusal;
 use crate::api::{ApiError, Code};
-use crate::config::RecordingConfig;
+use crate::config::{RECORDED_TRACKS_MAX, RecordingConfig};
 
 /// LiveKit's end reason, and its error, for `EGRESS_LIMIT_REACHED`.
 pub const LIMIT_REACHED: &str = "Session limit reached";
-/// Number of automatic egresses that one token's tracks get at once.
-const PARTICIPANT_SHARE: usize = 16;
 const NO_FREE_NODE: Refusal = "all have reached `recording.max_per_node`";
 const PARTICIPANT_IS_FULL: Refusal = "16 other tracks of its publisher are recorded";
 const ROOM_IS_FULL: Refusal = "its room has half of what `recording.max_per_node` allows";
@@ -116,7 +113,7 @@ pub(super) fn place(
             && publisher_of(state, other)
                 .is_some_and(|theirs| theirs.token_identity() == publisher.token_identity())
     });
-    if own.count() >= PARTICIPANT_SHARE {
+    if own.count() >= RECORDED_TRACKS_MAX {
         return Err(PARTICIPANT_IS_FULL);
     }
     let others = state.other_recordings(egress);
@@ -141,30 +138,6 @@ fn publisher_of<'a>(state: &'a State, egress: &Operation) -> Option<&'a Particip
         Recorded::Room => None,
         Recorded::Participant(_, sid) => Some(room.participants.with_sid(sid)?),
         Recorded::Track(sid) => Some(room.track(sid)?.0),
-    }
-}
-
-/// Returns why `room` refuses another track of `publisher`, whose session has `own_tracks`.
-pub(crate) fn track_refusal(
-    config: &RecordingConfig,
-    (room, publisher): (&Room, &Participant),
-    own_tracks: usize,
-    is_encrypted: bool,
-) -> Option<&'static str> {
-    let present = || room.participants.values();
-    let is_recorded = || room.services.egress.is_some() || present().any(|one| one.is_recorder());
-    if !(config.refuses_unrecordable_tracks && is_recorded()) {
-        return None;
-    }
-    let connections = present().filter(|other| {
-        other.sid != publisher.sid && other.token_identity() == publisher.token_identity()
-    });
-    let tracks = own_tracks + connections.map(|other| other.tracks.len()).sum::<usize>();
-    if is_encrypted {
-        Some("this room is recorded, and refuses end-to-end encrypted tracks")
-    } else {
-        (tracks >= PARTICIPANT_SHARE)
-            .then_some("this room is recorded, and takes 16 tracks of a participant")
     }
 }
 

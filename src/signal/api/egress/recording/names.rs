@@ -19,14 +19,12 @@ const SEGMENT_BYTES_MAX: usize = 210;
 /// How much of an escaped value remains before its hash, in bytes.
 const ESCAPED_BYTES_MAX: usize = 48;
 
-/// Returns the extension for a track's lower-case MIME type, if nodes record that codec.
-pub(super) fn extension(mime: &str) -> Option<&'static str> {
-    match mime {
-        "audio/opus" | "audio/pcmu" | "audio/pcma" => Some("ogg"),
-        "video/vp8" | "video/vp9" => Some("webm"),
-        "video/h264" => Some("mp4"),
-        _ => None,
-    }
+/// Whether nodes record a track with this lower-case MIME type.
+pub(super) fn is_supported(mime: &str) -> bool {
+    matches!(
+        mime,
+        "audio/opus" | "audio/pcmu" | "audio/pcma" | "video/vp8" | "video/vp9" | "video/h264"
+    )
 }
 
 fn kind_and_source(track: &RecordedTrack) -> (String, String) {
@@ -68,10 +66,23 @@ impl Plan {
     #[must_use]
     pub fn layout(&self, track: Option<&RecordedTrack>) -> Layout {
         let mime = track.map_or("", |track| &track.mime);
-        let has_video = mime.starts_with("video/");
+        let [has_audio, has_video] = match &self.content {
+            Content::Mix(..) => [true, false],
+            Content::Track(_) => ["audio/", "video/"].map(|kind| mime.starts_with(kind)),
+            Content::Composite { audio, video } => [audio.is_some(), video.is_some()],
+            Content::Participant(..) => [true, true],
+        };
+        let extension = match mime {
+            _ if !has_video && !self.is_mp4 => "ogg",
+            "video/vp9" if matches!(self.content, Content::Track(_)) => "webm",
+            "video/h264" | "video/vp9" => "mp4",
+            // Browsers play VP8 only in WebM, and a camera that comes later may have that codec.
+            _ if has_video => "webm",
+            _ => "mp4",
+        };
         Layout {
-            extension: extension(mime).unwrap_or("ogg"),
-            has_audio: !has_video,
+            extension,
+            has_audio,
             has_video,
         }
     }
@@ -101,18 +112,20 @@ impl Plan {
                 ("track_id", sid.to_string()),
                 ("track_type", kind),
                 ("track_source", source),
-                (
-                    "publisher_identity",
-                    escape(track.publisher.as_str(), false, bytes_max),
-                ),
             ]);
+        }
+        if let Some(track) = track {
+            values.push((
+                "publisher_identity",
+                escape(track.publisher.as_str(), false, bytes_max),
+            ));
         }
         let mut template = self.filepath.clone();
         if template.is_empty() || template.ends_with('/') {
-            template += if track.is_some() {
-                "{track_id}-{time}"
-            } else {
-                "{room_name}-{time}"
+            template += match self.content {
+                Content::Track(_) => "{track_id}-{time}",
+                Content::Participant(..) => "{publisher_identity}-{time}",
+                _ => "{room_name}-{time}",
             };
         }
         // One pass, so that no value is expanded again. A path that is too long stays so.
@@ -154,10 +167,18 @@ impl Plan {
         });
         if let (Content::Track(sid), Some(track)) = (&self.content, track) {
             let (kind, source) = kind_and_source(track);
-            manifest["publisher_identity"] = track.publisher.as_str().into();
             manifest["track_id"] = sid.as_str().into();
             manifest["track_kind"] = kind.into();
             manifest["track_source"] = source.into();
+        }
+        if let Some(track) = track {
+            manifest["publisher_identity"] = track.publisher.as_str().into();
+        }
+        if let Content::Composite { audio, video } = &self.content {
+            for (name, sid) in [("audio_track_id", audio), ("video_track_id", video)] {
+                sid.iter()
+                    .for_each(|sid| manifest[name] = sid.as_str().into());
+            }
         }
         manifest.to_string()
     }
@@ -215,7 +236,12 @@ mod tests {
 
     fn filename(filepath: &str, room: &str, track: Option<&RecordedTrack>) -> String {
         let plan = Plan {
-            content: Content::Track("TR_a".into()),
+            content: match track {
+                Some(_) => Content::Track("TR_a".into()),
+                None => Content::Mix(Default::default(), 0),
+            },
+            is_mp4: false,
+            is_new: false,
             store: None,
             has_default_store: false,
             has_manifest: true,

@@ -1,14 +1,16 @@
 //! Chooses between nodes and workers: a node takes a request only if it can produce exactly that.
 
-use flotilla_model::id::TrackSid;
+use flotilla_model::id::{Identity, TrackSid};
 use livekit_protocol as proto;
+use proto::EncodedFileType as FileType;
 use proto::egress_info::Request;
 pub use proto::{AudioMixing, AzureBlobUpload, GcpUpload, S3Upload};
 
 use crate::config::RecordingConfig;
+pub use crate::config::Store;
 
 /// The sentence that ends the error for a request that neither a node nor a worker takes.
-pub(in crate::api) const ABILITIES: &str = "Nodes record a room's audio as Ogg, or one Opus, G.711, VP8, VP9 or H.264 track, as one file in S3, GCS, Azure or `recording.directory`";
+pub(in crate::api) const ABILITIES: &str = "Nodes record a room's audio as Opus in Ogg or MP4, or one Opus, G.711, VP8, VP9 or H.264 track, as one file in S3, GCS, Azure or `recording.directory`";
 /// LiveKit's bitrate for audio, in bits per second.
 pub const BITRATE_BPS: u32 = 128_000;
 
@@ -24,69 +26,15 @@ pub enum Content {
     Mix(AudioMixing, u32),
     /// One track.
     Track(TrackSid),
-}
-
-/// An object store with its credentials.
-#[derive(Clone)]
-pub enum Store {
-    /// Amazon S3, or a compatible server.
-    S3(Box<S3Upload>),
-    /// Google Cloud Storage.
-    Gcs(GcpUpload),
-    /// Azure Blob Storage.
-    Azure(AzureBlobUpload),
-}
-
-impl std::fmt::Debug for Store {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.bucket().fmt(f)
-    }
-}
-
-impl Store {
-    /// Identifies the bucket or container.
-    fn bucket(&self) -> [&str; 3] {
-        match self {
-            Self::S3(store) => ["s3", &store.endpoint, &store.bucket],
-            Self::Gcs(store) => ["gcs", "", &store.bucket],
-            Self::Azure(store) => ["azure", &store.account_name, &store.container_name],
-        }
-    }
-
-    /// Whether it has a secret. The default store without one uses the machine's cloud role.
-    #[must_use]
-    pub fn has_credentials(&self) -> bool {
-        !match self {
-            Self::S3(store) => &store.secret,
-            Self::Gcs(store) => &store.credentials,
-            Self::Azure(store) => &store.account_key,
-        }
-        .is_empty()
-    }
-
-    /// Returns this default store, if a request names no store, or this bucket without credentials.
-    ///
-    /// Only the properties of the file come from the request. So the operator's credentials reach no other address.
-    fn standing_in_for(&self, requested: Option<&Self>) -> Option<Self> {
-        let Some(requested) = requested else {
-            return Some(self.clone());
-        };
-        let mut names = requested.bucket().into_iter().zip(self.bucket());
-        if requested.has_credentials()
-            || !names.all(|(theirs, own)| theirs.is_empty() || theirs == own)
-        {
-            return None;
-        }
-        Some(match (self, requested) {
-            (Self::S3(own), Self::S3(theirs)) => Self::S3(Box::new(S3Upload {
-                metadata: theirs.metadata.clone(),
-                tagging: theirs.tagging.clone(),
-                content_disposition: theirs.content_disposition.clone(),
-                ..S3Upload::clone(own)
-            })),
-            _ => self.clone(),
-        })
-    }
+    /// An audio track, a video track, or both.
+    Composite {
+        /// The audio track.
+        audio: Option<TrackSid>,
+        /// The video track.
+        video: Option<TrackSid>,
+    },
+    /// The camera and the microphones of a participant, or with the flag its screen share.
+    Participant(Identity, bool),
 }
 
 /// A request that nodes can produce.
@@ -101,6 +49,10 @@ pub struct Plan {
     /// Whether a manifest is written.
     pub has_manifest: bool,
     pub(super) filepath: String,
+    /// Whether a file without video is MP4, and not Ogg.
+    pub(super) is_mp4: bool,
+    /// Whether nodes of version 0.1.0 refuse the request.
+    pub(super) is_new: bool,
 }
 
 fn require(holds: bool, otherwise: Refusal) -> Result<(), Refusal> {
@@ -113,6 +65,8 @@ macro_rules! plan {
         Plan {
             content: $content,
             has_default_store: false,
+            is_mp4: false,
+            is_new: false,
             has_manifest: !$file.disable_manifest,
             filepath: $file.filepath.clone(),
             store: match $store {
@@ -148,7 +102,26 @@ impl Plan {
                     proto::direct_file_output::Output
                 )
             }
-            _ => return Err("it is neither a room composite nor a track egress"),
+            Some(Request::TrackComposite(_) | Request::Participant(_))
+                if !config.copies_composites =>
+            {
+                return Err("`recording.copy_composites` is not set");
+            }
+            Some(Request::TrackComposite(request)) => Self::of_tracks(request)?,
+            Some(Request::Participant(request)) => {
+                let others = request.stream_outputs.len()
+                    + request.segment_outputs.len()
+                    + request.image_outputs.len();
+                let ([file], 0) = (&request.file_outputs[..], others) else {
+                    return Err(OUTPUTS);
+                };
+                require(!request.identity.is_empty(), "it has no identity")?;
+                Self::of_copy(
+                    Content::Participant(request.identity.into(), request.screen_share),
+                    file,
+                )?
+            }
+            _ => return Err("it is a web egress or a replay"),
         };
         let (role, proxy) = match &plan.store {
             Some(Store::S3(store)) => (&*store.assume_role_arn, &store.proxy),
@@ -158,9 +131,10 @@ impl Plan {
         require(role.is_empty(), "its store needs a role")?;
         require(proxy.is_none(), "its store has a proxy")?;
         let default = config.storage.as_ref();
-        if let Some(store) = default.and_then(|own| own.standing_in_for(plan.store.as_ref())) {
+        if let Some(store) = default.and_then(|own| own.instead_of(plan.store.as_ref())) {
             plan.store = Some(store);
             plan.has_default_store = true;
+            plan.is_new = true;
         } else if let Some(store) = &plan.store {
             require(
                 store.has_credentials(),
@@ -197,12 +171,73 @@ impl Plan {
             Some(Options::Advanced(options)) => options,
             _ => Default::default(),
         };
+        let plan = Self::of_file(mix(request.audio_mixing(), &options)?, file)?;
+        plan.encoded(file.file_type, &options)
+    }
+
+    fn of_file(content: Content, file: &proto::EncodedFileOutput) -> Result<Self, Refusal> {
         Ok(plan!(
-            mix(request.audio_mixing(), file.file_type, options)?,
+            content,
             file,
             file.output.clone(),
             proto::encoded_file_output::Output
         ))
+    }
+
+    #[expect(deprecated, reason = "SDKs still set the single output")]
+    fn of_tracks(request: proto::TrackCompositeEgressRequest) -> Result<Self, Refusal> {
+        use proto::track_composite_egress_request::Output;
+        let others = request.stream_outputs.len()
+            + request.segment_outputs.len()
+            + request.image_outputs.len();
+        let (([file], None | Some(Output::File(_)), 0) | ([], Some(Output::File(file)), 0)) =
+            (&request.file_outputs[..], &request.output, others)
+        else {
+            return Err(OUTPUTS);
+        };
+        let [audio, video] = [request.audio_track_id, request.video_track_id]
+            .map(|id| (!id.is_empty()).then(|| id.into()));
+        require(audio.is_some() || video.is_some(), "it has no track id")?;
+        Self::of_copy(Content::Composite { audio, video }, file)
+    }
+
+    /// Copied video decides the container, and no encoding option applies.
+    fn of_copy(content: Content, file: &proto::EncodedFileOutput) -> Result<Self, Refusal> {
+        let is_audio = matches!(content, Content::Composite { video: None, .. });
+        let is_mp4 = file.file_type == FileType::Mp4 as i32;
+        let is_ogg = is_audio && file.file_type == FileType::Ogg as i32;
+        require(
+            file.file_type == 0 || is_mp4 || is_ogg,
+            "its file_type is not MP4",
+        )?;
+        Ok(Self {
+            is_mp4,
+            is_new: true,
+            ..Self::of_file(content, file)?
+        })
+    }
+
+    /// Applies the type and the codec of a mix. Opus always has 48 kHz in its file, so the frequency is ignored.
+    fn encoded(self, file_type: i32, options: &proto::EncodingOptions) -> Result<Self, Refusal> {
+        let is_mp4 = file_type == FileType::Mp4 as i32;
+        require(
+            is_mp4 || [0, FileType::Ogg.into()].contains(&file_type),
+            "its file_type is neither OGG nor MP4",
+        )?;
+        // In MP4, LiveKit's default codec is AAC.
+        require(
+            options.audio_codec == proto::AudioCodec::Opus as i32
+                || options.audio_codec == 0 && !is_mp4,
+            "its audio_codec is not OPUS",
+        )?;
+        let is_new = is_mp4
+            || ![0, 44_100, 48_000].contains(&options.audio_frequency)
+            || !matches!(options.audio_bitrate, 0 | 32..=510);
+        Ok(Self {
+            is_mp4,
+            is_new,
+            ..self
+        })
     }
 
     fn of_unified(request: proto::StartEgressRequest) -> Result<Self, Refusal> {
@@ -230,7 +265,7 @@ impl Plan {
                     template.audio_only && !template.video_only,
                     &template.custom_base_url,
                 )?;
-                mix(AudioMixing::DefaultMixing, file.file_type, options)?
+                mix(AudioMixing::DefaultMixing, &options)?
             }
             Some(Source::Media(media)) if is_copy && file.file_type == 0 => Content::Track(
                 only_track(media)
@@ -243,12 +278,8 @@ impl Plan {
             .clone()
             .or(request.storage)
             .and_then(|storage| storage.provider);
-        Ok(plan!(
-            content,
-            file,
-            provider,
-            proto::storage_config::Provider
-        ))
+        plan!(content, file, provider, proto::storage_config::Provider)
+            .encoded(file.file_type, &options)
     }
 }
 
@@ -275,28 +306,12 @@ fn require_audio(is_audio_only: bool, custom_base_url: &str) -> Result<(), Refus
     require(custom_base_url.is_empty(), "it has a custom_base_url")
 }
 
-fn mix(
-    mixing: AudioMixing,
-    file_type: i32,
-    options: proto::EncodingOptions,
-) -> Result<Content, Refusal> {
-    require(
-        [0, proto::EncodedFileType::Ogg.into()].contains(&file_type),
-        "its file_type is not OGG",
-    )?;
-    require(
-        [0, proto::AudioCodec::Opus.into()].contains(&options.audio_codec),
-        "its audio_codec is not OPUS",
-    )?;
-    // LiveKit's default is 44,100 Hz, for which it also encodes Opus at 48,000.
-    require(
-        [0, 44_100, 48_000].contains(&options.audio_frequency),
-        "its audio_frequency is not 48000",
-    )?;
+fn mix(mixing: AudioMixing, options: &proto::EncodingOptions) -> Result<Content, Refusal> {
     match options.audio_bitrate {
         0 => Ok(Content::Mix(mixing, BITRATE_BPS)),
-        kbps @ 32..=510 => Ok(Content::Mix(mixing, kbps as u32 * 1000)),
-        _ => Err("its audio_bitrate is not from 32 to 510"),
+        // The range of Opus (RFC 6716 §2.1.1).
+        kbps @ 1.. => Ok(Content::Mix(mixing, kbps.clamp(6, 510) as u32 * 1000)),
+        _ => Err("its audio_bitrate is negative"),
     }
 }
 
@@ -366,6 +381,12 @@ mod tests {
                 json!([{"s3": {"secret": "s", "region": "r"}}]),
                 true,
             ),
+            (
+                "advanced",
+                json!({"audio_bitrate": 24, "audio_frequency": 16000}),
+                true,
+            ),
+            ("file_outputs", json!([{"file_type": "MP3"}]), false),
             ("file_outputs", json!([{"s3": {"region": "r"}}]), false),
             ("file_outputs", json!([{"aliOSS": {}}]), false),
             ("file_outputs", json!([{"file_type": "MP4"}]), false),
@@ -382,6 +403,80 @@ mod tests {
                 is_taken,
                 "{request}"
             );
+        }
+    }
+
+    #[test]
+    fn request_and_first_track_choose_the_layout() {
+        let config = RecordingConfig {
+            copies_composites: true,
+            ..Default::default()
+        };
+        let opus = json!({"audio_only": true, "advanced": {"audio_codec": "OPUS"}});
+        let both = json!({"audio_track_id": "a", "video_track_id": "v"});
+        let anna = json!({"identity": "anna"});
+        for (kind, request, file_type, mime, expected) in [
+            ("room_composite", &opus, "MP4", "", ("mp4", true, false)),
+            (
+                "track_composite",
+                &both,
+                "MP4",
+                "video/vp8",
+                ("webm", true, true),
+            ),
+            (
+                "track_composite",
+                &both,
+                "MP4",
+                "video/vp9",
+                ("mp4", true, true),
+            ),
+            (
+                "track_composite",
+                &json!({"video_track_id": "v"}),
+                "MP4",
+                "video/h264",
+                ("mp4", false, true),
+            ),
+            (
+                "track_composite",
+                &json!({"audio_track_id": "a"}),
+                "DEFAULT_FILETYPE",
+                "audio/opus",
+                ("ogg", true, false),
+            ),
+            (
+                "participant",
+                &anna,
+                "MP4",
+                "video/h264",
+                ("mp4", true, true),
+            ),
+            (
+                "participant",
+                &anna,
+                "MP4",
+                "audio/opus",
+                ("webm", true, true),
+            ),
+        ] {
+            let mut request = request.clone();
+            request["file_outputs"] = json!([{"file_type": file_type}]);
+            let info = json!({kind: request});
+            let track = flotilla_model::recording::RecordedTrack {
+                publisher: "anna".into(),
+                source: flotilla_model::track::Source::Camera,
+                mime: mime.to_owned(),
+            };
+            let layout = plan(info.clone(), &config)
+                .expect("is taken")
+                .layout(Some(&track));
+            assert_eq!(
+                (layout.extension, layout.has_audio, layout.has_video),
+                expected,
+                "{info}"
+            );
+            assert_eq!(content(info).is_ok(), kind == "room_composite");
         }
     }
 

@@ -21,7 +21,7 @@ const AUTOMATIC: &str = "flotilla.automatic_egress";
 
 /// What a node does next with a recording that it captures.
 #[derive(PartialEq, Debug)]
-pub enum Course<'a> {
+pub enum Action<'a> {
     /// It records this room, as this participant.
     Record(&'a Room, &'a Participant),
     /// Another node continues.
@@ -33,31 +33,34 @@ pub enum Course<'a> {
 }
 
 /// Returns what `node` does next with the recording `id`. `is_stopping` tells whether its process ends.
-pub fn course<'a>(
+pub fn next_action<'a>(
     state: &'a State,
     node: NodeId,
     (id, content): (&EntryId, &Content),
     is_stopping: bool,
-) -> Course<'a> {
+) -> Action<'a> {
     let own = state.operation(id);
     let Some(egress) = own.filter(|egress| state.recording_node(egress) == Some(node)) else {
-        return Course::Moved;
+        return Action::Moved;
     };
     if egress.stage >= Stage::Ending {
-        return Course::Ended;
+        return Action::Ended;
     }
     if state.is_stopped(egress) {
-        return Course::End(STOPPED);
+        return Action::End(STOPPED);
     }
-    let room = state.recorded_room(egress).filter(|room| match content {
-        Content::Track(sid) => room.track(sid).is_some(),
-        Content::Mix(..) => true,
-    });
+    // A participant's next session gets its own automatic egress.
+    let has_session = |room: &Room| match egress.automatic.as_deref().map(|one| &one.recorded) {
+        Some(Recorded::Participant(_, sid)) => room.participants.with_sid(sid).is_some(),
+        _ => true,
+    };
+    let room =
+        (state.recorded_room(egress)).filter(|room| content.exists_in(room) && has_session(room));
     match room.zip(state.recorder(egress)) {
-        None => Course::End(SOURCE_CLOSED),
-        Some((room, me)) if is_duplicate(state, room, me) => Course::End(DUPLICATE),
-        Some(_) if is_stopping => Course::End(NODE_STOPPED),
-        Some((room, me)) => Course::Record(room, me),
+        None => Action::End(SOURCE_CLOSED),
+        Some((room, me)) if is_duplicate(state, room, me) => Action::End(DUPLICATE),
+        Some(_) if is_stopping => Action::End(NODE_STOPPED),
+        Some((room, me)) => Action::Record(room, me),
     }
 }
 
