@@ -131,8 +131,9 @@ for part in "${@:?name python, sdks, system, long, deploy or bench}"; do
       redis-server:redis-server prometheus:prometheus
     ;;
   long)
+    # Firefox decodes H.264 with the libraries of FFmpeg.
     install_packages nginx:nginx haproxy:haproxy caddy:caddy faketime:faketime turnserver:coturn \
-      javac:default-jdk-headless mvn:maven
+      javac:default-jdk-headless mvn:maven ffmpeg:ffmpeg
     install_python_sdk
     install_okhttp
     install_s3_server

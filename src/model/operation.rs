@@ -115,7 +115,7 @@ pub struct Automatic {
     /// The interrupted egress that it continues.
     #[cbor(n(1), tag(18))]
     pub predecessor: Option<EntryId>,
-    /// How many egresses before it have each ended within a minute.
+    /// How many egresses before it have each failed within a minute.
     #[cbor(n(2), tag(18))]
     pub failures: u8,
 }
@@ -236,6 +236,9 @@ pub enum OperationCommand {
     Interrupt(
         #[cbor(n(0), tag(18), with = "adapter")] Arc<Operation>,
         #[cbor(n(1), tag(18))] Option<UnixMillis>,
+        /// The successor's [`Automatic::failures`].
+        #[cbor(n(2), tag(18))]
+        u8,
     ),
 }
 
@@ -243,8 +246,9 @@ impl OperationCommand {
     /// Returns the operation to store.
     #[must_use]
     pub fn operation(&self) -> &Operation {
-        let (Self::Report(operation) | Self::Replace(operation, _) | Self::Interrupt(operation, _)) =
-            self;
+        let (Self::Report(operation)
+        | Self::Replace(operation, _)
+        | Self::Interrupt(operation, ..)) = self;
         operation
     }
 }

@@ -45,6 +45,9 @@ pub struct Recording {
     /// The nodes that have passed it on. Only a node itself knows whether its disk is full.
     #[cbor(n(6), tag(18))]
     pub full_nodes: Option<Vec<NodeId>>,
+    /// Set if a participant can make it mix, by publishing a second audio track.
+    #[cbor(n(7), tag(18))]
+    pub may_mix: Option<bool>,
 }
 
 impl Recording {
@@ -52,7 +55,7 @@ impl Recording {
     #[must_use]
     pub fn cost(&self) -> usize {
         match &self.track {
-            Some(track) if !track.mime.starts_with("audio/pcm") => 1,
+            Some(track) if self.may_mix.is_none() && !track.mime.starts_with("audio/pcm") => 1,
             _ => MIX_COST,
         }
     }
@@ -82,12 +85,12 @@ impl State {
         })
     }
 
-    /// Whether another region has stored a stop of this recording.
+    /// Whether another region has stored a stop of this recording, or of the one that it continues.
     pub fn is_stopped(&self, egress: &Operation) -> bool {
+        let predecessor = (egress.automatic.as_ref()).and_then(|one| one.predecessor.as_ref());
+        let mut ids = [&egress.id].into_iter().chain(predecessor);
         !self.revocations.is_empty()
-            && self
-                .revocations
-                .contains_key(&RevocationKey::of_egress(&egress.id))
+            && ids.any(|id| self.revocations.contains_key(&RevocationKey::of_egress(id)))
     }
 
     /// Returns the participant of a recording.

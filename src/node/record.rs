@@ -48,6 +48,8 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const TRACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a participant's file waits for video, whose codec chooses its type. The engine keeps the audio for 2 s.
 const VIDEO_TIMEOUT: Duration = Duration::from_secs(1);
+/// What all recordings together may queue beyond their own space: a minute at 35 Mbit/s.
+const SHARED_QUEUE_BYTES: usize = 256 << 20;
 /// Interval of the metric of the disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a stopping node waits for its files.
@@ -64,6 +66,8 @@ pub(crate) struct Recordings {
     metrics: Arc<Metrics>,
     /// Each recording that takes media holds as many permits as it costs.
     capacity: Semaphore,
+    /// One permit for each byte of [`SHARED_QUEUE_BYTES`].
+    queued_bytes: Arc<Semaphore>,
     /// One permit for each core, for codecs and containers.
     cores: Semaphore,
     /// Whether the node stops. Each [`Egress`] has a receiver.
@@ -88,6 +92,7 @@ impl Recordings {
                     .min(Semaphore::MAX_PERMITS),
             ),
             cores: Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from)),
+            queued_bytes: Arc::new(Semaphore::new(SHARED_QUEUE_BYTES)),
             runner,
             shards: Arc::downgrade(shards),
             http: http::Client::new(policy),
@@ -148,7 +153,7 @@ impl Recordings {
     /// Returns how much recordings may still write to the disk that has `path`, or would have it.
     async fn spare_bytes(&self, path: PathBuf) -> Option<u64> {
         let read = move || crate::disk::space(path.ancestors().find(|path| path.exists())?);
-        let disk = tokio::task::spawn_blocking(read).await.ok()??;
+        let (disk, _) = tokio::task::spawn_blocking(read).await.ok()??;
         Some(disk.spare_bytes(&self.runner.config.recording))
     }
 
@@ -310,6 +315,7 @@ impl Egress {
             let permit = self.node.capacity.try_acquire_many(cost);
             let unused = Progress {
                 spare_bytes: output.measure_disk().await,
+                has_video: output.format.has_video,
                 ..Progress::default()
             };
             let space = unused.check(&runner.config.recording);

@@ -262,6 +262,11 @@ impl Muxer {
         self.writer.finish(end)
     }
 
+    /// Returns the time at which the audio ends, if the file has any.
+    pub(crate) fn audio_end(&self) -> Option<i64> {
+        self.format.has_audio.then_some(self.audio_end)
+    }
+
     /// Returns the time at which the frames end.
     pub(crate) fn end(&self) -> i64 {
         self.audio_end.max(self.video_end)

@@ -11,8 +11,10 @@ use crate::container::{
     Codec, Demuxer, Edit, Format, FormatError, Frame, Muxer, TICKS_PER_MS, duration,
 };
 
-/// A longer gap between parts shrinks to this, in milliseconds. That bounds the silence that one call produces.
-const GAP_MS_MAX: u64 = 3_600_000;
+/// Maximum length of all gaps in the audio together, in milliseconds. Further ones shrink, which bounds the silence that a store can demand.
+const GAPS_MS_MAX: i64 = 3_600_000;
+/// How far video may then still be ahead of the audio, in milliseconds.
+const VIDEO_LEAD_MS: u64 = 30_000;
 
 /// The name of a stored chunk. Names sort in the order of the media, as values and as text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -60,6 +62,8 @@ pub struct Joiner {
     part: Option<(u64, Box<dyn Demuxer>)>,
     /// The ticks by which gaps have shrunk.
     skipped: i64,
+    /// The ticks of silence that may still be added.
+    silence_left: i64,
     /// The ticks between the parts.
     missing: i64,
     /// Number of chunks that could not be read.
@@ -83,6 +87,7 @@ impl Joiner {
             muxer: Muxer::new(format),
             part: None,
             skipped: 0,
+            silence_left: GAPS_MS_MAX * TICKS_PER_MS,
             missing: 0,
             damaged: 0,
             lacks_video: false,
@@ -116,7 +121,7 @@ impl Joiner {
             .part
             .as_mut()
             .filter(|(start_ms, _)| *start_ms == name.start_ms);
-        let Some(frames) = part.and_then(|(_, demuxer)| demuxer.read(chunk).ok()) else {
+        let Some(mut frames) = part.and_then(|(_, demuxer)| demuxer.read(chunk).ok()) else {
             self.damaged += 1;
             return Ok(Edit::default());
         };
@@ -124,16 +129,32 @@ impl Joiner {
         let offset = ticks(name.start_ms - self.start_ms());
         let next = self.starts.iter().find(|start| **start > name.start_ms);
         let length = next.map_or(i64::MAX, |next| ticks(next - name.start_ms));
-        let gap = (frames.iter().map(|frame| frame.time).min())
-            .map_or(0, |first| offset.saturating_add(first) - self.muxer.end());
-        if name.index == 0 {
-            self.missing += (gap - self.skipped).max(0);
+        frames.sort_by_key(|frame| frame.time);
+        if let Some(first) = frames
+            .first()
+            .filter(|first| name.index == 0 && first.time < length)
+        {
+            let start = (offset - self.skipped).saturating_add(first.time);
+            self.missing += (start - self.muxer.end()).max(0);
         }
-        self.skipped = self.skipped.max(gap - ticks(GAP_MS_MAX));
         for frame in frames.into_iter().filter(|frame| frame.time < length) {
             let is_video = frame.codec != Codec::Opus;
             let time = (offset - self.skipped).saturating_add(frame.time);
-            let is_taken = self.muxer.write(Frame { time, ..frame });
+            // Video is a little ahead of audio. Without audio, its gaps cost nothing.
+            let lead = if is_video { ticks(VIDEO_LEAD_MS) } else { 0 };
+            let gap = self
+                .muxer
+                .audio_end()
+                .map_or(0, |end| (time - end - lead).max(0));
+            let excess = (gap - self.silence_left).max(0);
+            self.skipped += excess;
+            if !is_video {
+                self.silence_left -= gap - excess;
+            }
+            let is_taken = self.muxer.write(Frame {
+                time: time - excess,
+                ..frame
+            });
             self.lacks_video |= is_video && !is_taken;
         }
         self.muxer.take(false)

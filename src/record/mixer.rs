@@ -184,6 +184,8 @@ impl Mixer {
         );
         encoder.bitrate_bps = bitrate_bps as i32;
         encoder.complexity = 3;
+        // See `findings/opus-rs-hybrid-ignores-bitrate.sh`.
+        encoder.use_cbr = bitrate_bps < 20_000;
         Self {
             encoder,
             time: 0,

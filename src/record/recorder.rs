@@ -21,6 +21,8 @@ const VIDEO_DELAY: Duration = Duration::from_millis(600);
 const KEY_FRAME_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum mean rate of video frames per second, because the index takes memory for each.
 const FRAME_RATE_MAX: i64 = 250;
+/// The longest time without a stream that is not yet in the file. The next stream adds all of it at once.
+const UNFILLED_MAX: Duration = Duration::from_secs(3600);
 /// The bitrate at which several tracks of one publisher, or G.711, become Opus.
 const FALLBACK_BITRATE_BPS: u32 = 128_000;
 
@@ -224,9 +226,12 @@ impl Recorder {
             return Ok(None);
         };
         // A room stays open for a while after its last track. That time is no part of the file.
-        if !self.streams.is_empty() {
-            self.muxer.fill(end - start);
-        }
+        let unfilled = if self.streams.is_empty() {
+            ticks(UNFILLED_MAX)
+        } else {
+            0
+        };
+        self.muxer.fill(end - start - unfilled);
         let media = self.muxer.take(is_last)?;
         let index = if is_last {
             self.muxer.finish()?

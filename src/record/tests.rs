@@ -288,6 +288,26 @@ fn stereo_stream_on_one_channel_is_the_mean_of_its_own_two() {
 }
 
 #[test]
+fn mix_keeps_any_requested_bitrate() {
+    let packets = Vec::from_iter(tone(100).iter().zip(0..).map(|(payload, index)| {
+        (
+            f64::from(index) * 20.0,
+            rtp(1, index as u16, index * 960, false, payload),
+        )
+    }));
+    for kbps in [6, 12, 19, 20, 64, 510] {
+        let mut recorder = Recorder::mixing(OGG, kbps * 1000);
+        recorder.set_streams(&[source(1, Side::Both)]);
+        let written = frames(OGG, &record(&mut recorder, packets.clone(), 2));
+        let bits: usize = written.iter().map(|frame| 8 * frame.data.len()).sum();
+        assert!(
+            (bits as u32 / 2).abs_diff(kbps * 1000) < kbps * 150,
+            "{kbps}: {bits}"
+        );
+    }
+}
+
+#[test]
 fn g711_keeps_its_length() {
     let mut recorder = Recorder::copying(OGG);
     recorder.set_streams(&[Source {

@@ -19,9 +19,6 @@ use crate::operation::{
 use crate::room::{Room, RoomSummary};
 use crate::webhook::{Notice, QueuedEvent};
 
-/// An egress that is interrupted sooner counts in [`Automatic::failures`].
-const STABLE_AFTER_MS: u64 = 60_000;
-
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub(super) struct Operations {
     #[cbor(n(0), tag(17), with = "adapter")]
@@ -74,7 +71,8 @@ impl State {
         let written_at = known.as_ref().map(|known| known.written_at);
         match (command, &known) {
             (
-                OperationCommand::Replace(_, expected) | OperationCommand::Interrupt(_, expected),
+                OperationCommand::Replace(_, expected)
+                | OperationCommand::Interrupt(_, expected, _),
                 _,
             ) if *expected != written_at => {
                 return Err(Rejection::ConcurrentChange);
@@ -128,8 +126,8 @@ impl State {
             self.queue_operation(at, &operation);
         }
         self.store_operation(Arc::clone(&operation));
-        if matches!(command, OperationCommand::Interrupt(..)) {
-            self.record_again(at, &operation);
+        if let OperationCommand::Interrupt(_, _, failures) = command {
+            self.record_again(at, &operation, *failures);
         }
         Ok(done(Version(0)))
     }
@@ -325,7 +323,12 @@ impl State {
     }
 
     /// Creates the successor of an interrupted egress, unless its room or its track is gone.
-    fn record_again(&mut self, at: UnixMillis, interrupted: &Operation) -> Option<()> {
+    fn record_again(
+        &mut self,
+        at: UnixMillis,
+        interrupted: &Operation,
+        failures: u8,
+    ) -> Option<()> {
         let former = interrupted.automatic.as_deref()?;
         let started_at = UnixMillis(u64::try_from(interrupted.started_at_ns / 1_000_000).ok()?);
         let room = self.rooms.get(&interrupted.room)?.clone();
@@ -337,15 +340,12 @@ impl State {
         let automatic = Automatic {
             recorded: former.recorded.clone(),
             predecessor: Some(interrupted.id.clone()),
-            failures: if at < started_at.after(STABLE_AFTER_MS) {
-                former.failures.saturating_add(1)
-            } else {
-                0
-            },
+            failures,
         };
+        let salt = room.services.egress.as_ref().and_then(|egress| egress.salt);
         // A later room of this name has its own egress.
         (has_source && room.created_at <= started_at)
-            .then(|| self.add_pending(at, &room, digest(&interrupted.id), automatic))
+            .then(|| self.add_pending(at, &room, digest(&(salt, &interrupted.id)), automatic))
     }
 
     fn add_pending(&mut self, at: UnixMillis, room: &Room, bits: u64, automatic: Automatic) {

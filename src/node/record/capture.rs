@@ -28,10 +28,12 @@ const CHUNK_INTERVAL: Duration = Duration::from_secs(1);
 const OVERLAP: Duration = Duration::from_millis(800);
 /// Capacity of the queue from the shard: a second at 75 Mbit/s.
 const PACKETS_MAX: usize = 8192;
-/// Maximum size of the chunks that wait for the store: 35 minutes of audio.
+/// Size of the chunks that may always wait for the store: 35 minutes of audio. Further ones need the node's shared space.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// The first part begins this long before its node has learnt of it, at most. The engine stores no older audio.
 const BACKDATING_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of reports about tracks that are left out. Each is a commit and a webhook.
+const PROBLEMS_MAX: usize = 32;
 const VIDEO_CLOCK_RATE: u32 = 90_000;
 
 struct Capture<'a> {
@@ -51,9 +53,11 @@ struct Capture<'a> {
     video: Option<(Option<TrackSid>, String)>,
     /// The tracks of the last selection's room. Only a newer one is recorded from its beginning.
     announced: BTreeSet<TrackSid>,
-    problem: Option<String>,
+    /// Those that it has reported.
+    problems: BTreeSet<String>,
     progress: Progress,
-    started_at: UnixMillis,
+    /// The time of the first packet, if an earlier part has it.
+    started_at: Option<UnixMillis>,
 }
 
 /// Records one part. Returns the end reason, unless the recording has moved or has ended already.
@@ -116,9 +120,14 @@ impl<'a> Capture<'a> {
                 .filter(|track| Codec::of_video(&track.mime).is_some())
                 .map(|track| (None, track.mime.clone())),
             announced: BTreeSet::new(),
-            problem: None,
-            progress: Progress::default(),
-            started_at: UnixMillis(operation.started_at_ns as u64 / 1_000_000),
+            problems: BTreeSet::new(),
+            progress: Progress {
+                has_video: output.format.has_video,
+                ..Progress::default()
+            },
+            started_at: (egress.info().file_results.first())
+                .filter(|file| file.started_at != 0)
+                .map(|file| UnixMillis(file.started_at as u64 / 1_000_000)),
         })
     }
 
@@ -171,7 +180,9 @@ impl<'a> Capture<'a> {
     fn check_limits(&self) -> Result<Option<&'static str>, ApiError> {
         let node = &self.egress.node;
         let progress = Progress {
-            age: Duration::from_millis(node.group().time().0.saturating_sub(self.started_at.0)),
+            age: self.started_at.map_or(self.progress.duration, |start| {
+                Duration::from_millis(node.group().time().0.saturating_sub(start.0))
+            }),
             spare_bytes: self.output.spare_bytes(),
             ..self.progress
         };
@@ -187,14 +198,13 @@ impl<'a> Capture<'a> {
         if self.channels != before {
             self.egress.report(Change::Channels(self.channels.clone()));
         }
-        if let Some(problem) = selection.problem
-            && self.problem.as_ref() != Some(&problem)
-        {
+        for problem in selection.problems {
             if let Content::Track(_) = self.output.plan.content {
                 return Err(ApiError::new(Code::InvalidArgument, problem));
             }
-            self.egress
-                .report(Change::Warn(self.problem.insert(problem).clone()));
+            if self.problems.len() < PROBLEMS_MAX && self.problems.insert(problem.clone()) {
+                self.egress.report(Change::Omit(problem));
+            }
         }
         let known = std::mem::take(&mut self.subscriptions.streams);
         let mut inputs = Vec::new();
@@ -284,11 +294,13 @@ impl<'a> Capture<'a> {
         if let Some(chunk) = chunk.map_err(internal)? {
             self.progress.bytes += chunk.media.bytes.len() as u64;
             self.progress.duration = chunk.duration;
-            let space = self
-                .queued_bytes
-                .clone()
-                .try_acquire_many_owned(chunk.media.bytes.len() as u32);
-            let _space = space.map_err(|_| ApiError::new(Code::Unavailable, "the store or disk is down or too slow: the recording has ended with 32 MiB waiting"))?;
+            let take = |space: &Arc<Semaphore>| {
+                space
+                    .clone()
+                    .try_acquire_many_owned(chunk.media.bytes.len() as u32)
+            };
+            let space = take(&self.queued_bytes).or_else(|_| take(&self.egress.node.queued_bytes));
+            let _space = space.map_err(|_| ApiError::new(Code::Unavailable, "the store or disk is down or too slow: the recording has ended with over 32 MiB waiting"))?;
             // A writer that has failed reports that itself.
             let _ = self.chunks.send(Queued {
                 start: wall.after(chunk.start.as_millis() as u64),

@@ -36,7 +36,7 @@ const CHUNKS_MAX: usize = 3_000_000;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
 /// The timeout while nothing is stored, because the address may be wrong.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(90);
 /// A failure that lasts this long appears in `EgressInfo`.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 

@@ -21,10 +21,14 @@ const VIDEO_TIMESCALE: NonZeroU32 = NonZeroU32::new(90_000).expect("not zero");
 const LAST_TICKS: i64 = 1600;
 /// A `free` box pads the header of a file with two tracks to this length, so that the second fits in later.
 const HEADER_BYTES: usize = 2560;
+/// A file with more samples stays fragmented, because its index would take over 200 MB. That is a day of audio and video.
+const SAMPLES_MAX: usize = 7_000_000;
 
 pub(super) struct Writer {
     fragments: Fmp4SegmentMuxer,
-    index: Mp4FileMuxer,
+    /// `None` after [`SAMPLES_MAX`].
+    index: Option<Mp4FileMuxer>,
+    samples: usize,
     has_two_tracks: bool,
     /// The last video frame, whose duration is not known yet.
     last: Option<Frame>,
@@ -37,7 +41,8 @@ impl Writer {
     pub(super) fn new(has_two_tracks: bool) -> Self {
         Self {
             fragments: Fmp4SegmentMuxer::new().expect("the default options are valid"),
-            index: Mp4FileMuxer::new().expect("the default options are valid"),
+            index: Some(Mp4FileMuxer::new().expect("the default options are valid")),
+            samples: 0,
             has_two_tracks,
             last: None,
             video_end: 0,
@@ -132,18 +137,23 @@ impl super::Writer for Writer {
             header = self.header()?;
         }
         let mut bytes = Vec::new();
-        // The index counts its own header, which later replaces the first bytes.
-        let mut counted = self.size;
         if self.size == 0 {
             bytes.append(&mut header);
-            counted = self.index.initial_boxes_bytes().len() as u64;
         }
         bytes.extend(fragment);
-        let start = self.size + bytes.len() as u64;
-        (self.index.advance_position(start - counted)).map_err(invalid)?;
-        for mut sample in samples {
-            sample.data_offset += start;
-            self.index.append_sample(&sample).map_err(invalid)?;
+        self.samples += samples.len();
+        if self.samples > SAMPLES_MAX {
+            self.index = None;
+        }
+        if let Some(index) = &mut self.index {
+            let start = self.size + bytes.len() as u64;
+            // The index counts its own header, which later replaces the first bytes.
+            let counted = self.size.max(index.initial_boxes_bytes().len() as u64);
+            index.advance_position(start - counted).map_err(invalid)?;
+            for mut sample in samples {
+                sample.data_offset += start;
+                index.append_sample(&sample).map_err(invalid)?;
+            }
         }
         bytes.extend(data);
         self.size += bytes.len() as u64;
@@ -155,13 +165,10 @@ impl super::Writer for Writer {
 
     fn finish(&mut self, _: i64) -> Result<Edit, FormatError> {
         let mut edit = Edit::default();
-        if self.size > 0 {
-            for (offset, bytes) in self
-                .index
-                .finalize()
-                .map_err(invalid)?
-                .offset_and_bytes_pairs()
-            {
+        if let Some(index) = &mut self.index
+            && self.size > 0
+        {
+            for (offset, bytes) in index.finalize().map_err(invalid)?.offset_and_bytes_pairs() {
                 if offset == self.size {
                     edit.bytes = Bytes::copy_from_slice(bytes);
                 } else {

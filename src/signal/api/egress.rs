@@ -128,13 +128,13 @@ fn start<T: Described>(
 /// Gives `info` to a node or else to a worker, unless one has it already. Its request has the credentials.
 fn launch(context: Context<'_>, info: proto::EgressInfo, retries: u32) -> Steps<proto::EgressInfo> {
     use rpc::start_egress_request::Request as ForWorker;
-    if let Ok(started) = find(context, &info.egress_id) {
+    if let Ok(started) = find_started(context, &info.egress_id) {
         return Ok(Step::Done(info_of(started)));
     }
     let refusal = match recording::start(context, &info) {
         Ok(command) => {
             return Step::try_propose(command, move |context, result| {
-                let started = find(context, &info.egress_id).map(info_of);
+                let started = find_started(context, &info.egress_id).map(info_of);
                 started
                     .map(Step::Done)
                     .map_err(|absent| result.err().map_or(absent, |error| ApiError::from(&error)))
@@ -163,7 +163,7 @@ fn launch(context: Context<'_>, info: proto::EgressInfo, retries: u32) -> Steps<
     );
     Step::call(call, move |context, result| {
         let has_response = result.is_ok();
-        let reported = find(context, &info.egress_id).ok();
+        let reported = find_started(context, &info.egress_id).ok();
         match (
             worker::response(WORKER, result).map(|info| redact::egress(&info)),
             reported,
@@ -241,14 +241,18 @@ fn call_handler(
     };
     request.change(Scope::Egress(id.as_str().into()), move |context| {
         let egress = find(context, &id)?;
+        let is_stop = call.address.method == "StopEgress";
+        if is_stop && recording::open_successor(context.state, &egress.id).is_some() {
+            return recording::stop(context, id);
+        }
         if egress.stage == Stage::Ended {
             return Err(too_late(egress));
         }
-        if egress.recording.is_some() {
-    ensure(call.address.method == "StopEgress", "this egress has no stream")?;
-    return recording::stop(context, id);
-}
-call.is_optional = egress.stage > Stage::Active;
+        if egress.recording.is_some() || egress.stage < Stage::Starting {
+            ensure(is_stop, "this egress has no stream")?;
+            return recording::stop(context, id);
+        }
+        call.is_optional = egress.stage > Stage::Active;
         Step::call(call, move |context, result| {
             let egress = find(context, &id)?;
             let is_silent = matches!(result, Err(CallError::NotConnected | CallError::NoBid));
@@ -331,8 +335,18 @@ fn oldest_first(items: impl IntoIterator<Item = proto::EgressInfo>) -> proto::Li
     }
 }
 
+/// A successor may wait for long. It is listed meanwhile, so that a backend can stop it.
 fn is_listed(operation: &Operation) -> bool {
-    operation.kind == OperationKind::Egress && operation.stage >= Stage::Starting
+    let is_successor = (operation.automatic.as_ref()).is_some_and(|one| one.predecessor.is_some());
+    operation.kind == OperationKind::Egress && (operation.stage >= Stage::Starting || is_successor)
+}
+
+fn find_started<'a>(context: Context<'a>, id: &str) -> Result<&'a Operation, ApiError> {
+    let egress = find(context, id)?;
+    let absent = || ApiError::new(Code::NotFound, "egress has not started");
+    (egress.stage >= Stage::Starting)
+        .then_some(egress)
+        .ok_or_else(absent)
 }
 
 fn find<'a>(context: Context<'a>, id: &str) -> Result<&'a Operation, ApiError> {
@@ -402,6 +416,9 @@ fn room_and_webhooks(request: &Request) -> (&str, &[proto::WebhookConfig]) {
 
 /// Returns the stored information of an egress, which has no credentials.
 pub fn info_of(egress: &Operation) -> proto::EgressInfo {
+    if egress.stage < Stage::Starting {
+        return automatic::describe(egress, None);
+    }
     Message::decode(&egress.info[..]).unwrap_or_default()
 }
 

@@ -347,7 +347,11 @@ impl Live {
             request.encryption != proto::encryption::Type::None as i32,
         );
         match refusal {
-            Some(text) if request.sid.is_empty() => Err((Reason::NotAllowed, text)),
+            Some(text) if request.sid.is_empty() => {
+                // Some SDKs report only a timeout.
+                tracing::info!(why = text, "a track is refused");
+                Err((Reason::NotAllowed, text))
+            }
             _ => Ok(()),
         }
     }

@@ -88,6 +88,7 @@ def test_an_automatic_recording_continues_in_a_new_file_at_its_limit(room, tmp_p
 
     with recording_cluster(1, directory=str(tmp_path), max_duration="5s") as cluster:
         first, second = asyncio.run(scenario(cluster.url(1)))
+    assert second.file_results[0].started_at - first.file_results[0].ended_at < 0.5e9
     assert f"continues {first.egress_id}" in second.details
     assert Audio(second.file_results[0].location).heard(LOW) == pytest.approx(4.5, abs=1.5)
 
@@ -103,7 +104,7 @@ def test_a_participant_gets_only_its_share_and_replaces_no_recorder(room, tmp_pa
             refused = await until_count(url, room, Status.EGRESS_FAILED, 4)
             assert all("16 other tracks of its publisher" in info.error for info in refused)
             (mixed,) = (info for info in active if info.HasField("room_composite"))
-            with pytest.raises(Exception, match="a recorder has this identity"):
+            with pytest.raises(rtc.ConnectError, match="401"):
                 await Client(url, room, mixed.egress_id).connect()
             assert Audio((await Egress(url, mixed.egress_id).stop()).file_results[0].location).heard(LOW) > 2
             # A track that has waited gets the free place.

@@ -18,7 +18,7 @@ pub(super) fn read(data_dir: &Path) -> Resources {
     Resources {
         cpu: cores.and_then(|cores| Some((cpu_time()?, cores))),
         memory,
-        disk_free: crate::disk::space(data_dir).map(|disk| disk.free),
+        disk_free: crate::disk::space(data_dir).map(|(_, writable)| writable),
     }
 }
 

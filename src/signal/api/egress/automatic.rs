@@ -86,18 +86,15 @@ pub fn fail_pending(
     if flotilla_model::limit::check_webhooks(&failure.webhooks).is_err() {
         failure.webhooks.clear();
     }
-    let end = if lacks_node && automatic.is_some() {
-        OperationCommand::Interrupt
+    let expected = Some(pending.written_at);
+    Some(Command::Operation(if lacks_node && automatic.is_some() {
+        OperationCommand::Interrupt(failure.into(), expected, 1)
     } else {
-        OperationCommand::Replace
-    };
-    Some(Command::Operation(end(
-        failure.into(),
-        Some(pending.written_at),
-    )))
+        OperationCommand::Replace(failure.into(), expected)
+    }))
 }
 
-fn describe(pending: &Operation, request: Option<Request>) -> proto::EgressInfo {
+pub(super) fn describe(pending: &Operation, request: Option<Request>) -> proto::EgressInfo {
     proto::EgressInfo {
         egress_id: pending.id.to_string(),
         room_name: pending.room.to_string(),
@@ -125,7 +122,7 @@ fn request(context: Context<'_>, pending: &Operation) -> Result<Request, ApiErro
     .ok_or_else(|| {
         ApiError::new(
             Code::NotFound,
-            "the room has closed before a worker took its egress",
+            "the room has closed before its egress began",
         )
     })?;
     crate::api::check_size(

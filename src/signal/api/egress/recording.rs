@@ -27,6 +27,7 @@ mod names;
 mod plan;
 mod tracks;
 
+pub(super) use lifecycle::open_successor;
 pub use lifecycle::{Action, SOURCE_CLOSED, next_action, own_name};
 pub(super) use limits::is_temporary;
 pub use limits::{Disk, LIMIT_REACHED, Progress};
@@ -40,6 +41,8 @@ pub use tracks::{Search, Selection};
 
 /// LiveKit's end reason for `StopEgress`.
 pub const STOPPED: &str = "StopEgress API";
+/// From this length on, `details` names no further track.
+const DETAILS_BYTES_MAX: usize = 4000;
 /// A shorter time between two parts is not reported as missing, in nanoseconds.
 const GAP_MIN_NS: i64 = 100_000_000;
 
@@ -60,6 +63,8 @@ pub enum Change {
     Rename(String),
     /// The joined file lacks this much time between its parts.
     Gap(std::time::Duration),
+    /// Why a track is left out. Unlike `error`, its note in `details` outlasts later problems.
+    Omit(String),
     /// A problem with which the recording continues.
     Warn(String),
     /// That problem is over.
@@ -121,6 +126,7 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
         channels: BTreeMap::new(),
         file_nodes: Vec::new(),
         full_nodes: None,
+        may_mix: matches!(plan.content, Content::Participant(..)).then_some(true),
     }));
     let node = limits::place(context.state, config, &egress)?;
     if let Some(recording) = &mut egress.recording {
@@ -153,10 +159,30 @@ fn copy_result(info: &mut EgressInfo) {
         .map(proto::egress_info::Result::File);
 }
 
-/// Handles `StopEgress`. The recording's node sees the new status.
-pub(super) fn stop(context: Context<'_>, id: String) -> Steps<EgressInfo> {
-    let egress = find(context, &id)?;
-    let Some(stopped) = changed(context, egress, &Change::End(STOPPED)) else {
+/// Handles `StopEgress`. The recording's node sees the new status. For an interrupted egress, it stops the successor.
+pub(in crate::api) fn stop(context: Context<'_>, id: String) -> Steps<EgressInfo> {
+    let successor = open_successor(context.state, &id.as_str().into());
+    let egress = match &successor {
+        Some(successor) => successor,
+        None => find(context, &id)?,
+    };
+    let stopped = if egress.stage < Stage::Starting {
+        let mut info = info_of(egress);
+        end(&mut info, STOPPED);
+        Some(Operation {
+            stage: Stage::Abandoned,
+            ..record(context, &finished(info, context.now))
+        })
+    } else if egress.recording.is_none() && egress.stage < Stage::Ending {
+        let text = format!(
+            "a worker continues this egress as {}; stop that one",
+            egress.id
+        );
+        return Err(ApiError::new(Code::FailedPrecondition, text));
+    } else {
+        changed(context, egress, &Change::End(STOPPED))
+    };
+    let Some(stopped) = stopped else {
         return Ok(Step::Done(info_of(egress)));
     };
     // The recording's own region may still run, and its later reports would replace a status from here.
@@ -202,6 +228,7 @@ pub fn apply(context: Context<'_>, egress: &Operation, change: &Change) -> Optio
         Command::Operation(OperationCommand::Interrupt(
             new.into(),
             Some(egress.written_at),
+            lifecycle::failures(egress, change, context.now),
         ))
     } else {
         replace(egress, new)
@@ -260,6 +287,14 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
         }
         Change::Rename(path) => info.file_results.first_mut()?.filename.clone_from(path),
         Change::Gap(missing) => note_gap(&mut info, missing.as_nanos() as i64),
+        Change::Omit(text) => {
+            if info.details.len() < DETAILS_BYTES_MAX && !info.details.contains(text) {
+                info.details += &format!("; gap: {text}");
+            }
+            if info.error_code == 0 {
+                info.error.clone_from(text);
+            }
+        }
         Change::Warn(text) if info.error_code == 0 => info.error.clone_from(text),
         Change::Clear(text) if info.error_code == 0 && info.error == *text => info.error.clear(),
         Change::End(reason) => end(&mut info, reason),
@@ -274,12 +309,13 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
                 manifest_location: manifest.clone(),
                 ..finished(info, context.now)
             };
-            note_missing_media(&mut info, egress);
+            note_missing_media(context.state, &mut info, egress);
             for (file, node) in info.file_results.iter().zip(&recording.file_nodes) {
                 info.details += &format!("; {} is on node {node}", file.filename);
             }
         }
     }
+    info.details = info.details.trim_start_matches("; ").to_owned();
     copy_result(&mut info);
     let mut new = egress.clone();
     if info != before {
@@ -301,7 +337,7 @@ fn note_gap(info: &mut EgressInfo, nanos: i64) {
 }
 
 /// Notes the gaps between the files of a finished egress, and before them.
-fn note_missing_media(info: &mut EgressInfo, egress: &Operation) {
+fn note_missing_media(state: &flotilla_model::State, info: &mut EgressInfo, egress: &Operation) {
     let files = &info.file_results;
     let between = (files.iter().zip(files.iter().skip(1)))
         .filter(|(file, _)| file.size > 0)
@@ -312,7 +348,13 @@ fn note_missing_media(info: &mut EgressInfo, egress: &Operation) {
         info.details += &format!("; gap: {} lacks its end", file.filename);
     }
     if let Some(id) = (egress.automatic.as_ref()).and_then(|one| one.predecessor.as_ref()) {
-        info.details += &format!("; gap: this egress continues {id}, which was interrupted");
+        let earlier = state
+            .operation(id)
+            .and_then(|one| info_of(one).file_results.pop());
+        let is_seamless = (earlier.zip(info.file_results.first()))
+            .is_some_and(|(last, first)| first.started_at - last.ended_at < GAP_MIN_NS);
+        let gap = if is_seamless { "" } else { "gap: " };
+        info.details += &format!("; {gap}this egress continues {id}");
     }
 }
 
@@ -339,7 +381,9 @@ fn add_file(info: &mut EgressInfo, file: &FileInfo) -> bool {
 fn end(info: &mut EgressInfo, reason: &str) {
     if info.status() != Status::EgressEnding {
         info.set_status(Status::EgressEnding);
-        info.details = format!("End reason: {reason}");
+        info.details = format!("End reason: {reason}; {}", info.details)
+            .trim_end_matches("; ")
+            .to_owned();
     }
 }
 

@@ -245,7 +245,7 @@ fn mix_has_a_late_participant_although_another_has_too_many_tracks() {
             .iter()
             .any(|(track, ..)| track.sid.as_str() == "TR_b0")
     );
-    assert!(selection.problem.is_some());
+    assert_eq!(selection.problems.len(), 201 - 128);
 }
 
 #[test]
@@ -308,4 +308,69 @@ fn recorded_room_refuses_unrecordable_tracks_only_on_request() {
             [false, is_set, is_set]
         );
     }
+}
+
+#[test]
+fn stop_of_an_interrupted_egress_ends_its_waiting_or_running_successor() {
+    for is_running in [false, true] {
+        let mut room = Recorded::new();
+        let first = room.start();
+        let down = Change::Fail(ApiError::new(Code::Unavailable, "down"));
+        room.change(&first, &down);
+        let second = room.start();
+        room.change(&second, &down);
+        let third = room.pending()[0].id.clone();
+        if is_running {
+            room.start();
+        }
+        let Ok(Step::Propose(command, _)) = recording::stop(room.context(), first.to_string())
+        else {
+            panic!("nothing stops")
+        };
+        room.commit(Some(*command));
+        assert!(room.get(&third).stage >= Stage::Ending && room.pending().is_empty());
+        assert!(
+            recording::info_of(&room.get(&third))
+                .details
+                .contains(recording::STOPPED)
+        );
+    }
+}
+
+#[test]
+fn successor_of_an_egress_at_its_limit_never_waits() {
+    let mut room = Recorded::new();
+    for _ in 0..3 {
+        let id = room.start();
+        room.change(&id, &Change::End(recording::LIMIT_REACHED));
+        assert!(pending_delay(room.context(), &room.pending()[0], 0).is_zero());
+    }
+}
+
+#[test]
+fn waiting_egress_takes_no_place_once_its_track_is_gone() {
+    let mut room = Recorded::with_tracks(true);
+    room.start();
+    room.publish("b", 3);
+    room.commit(Some(fixture::leave("recorded", "b")));
+    assert_eq!((room.pending().len(), room.start_all()), (3, 0));
+}
+
+#[test]
+fn note_of_an_omitted_track_outlasts_an_outage() {
+    let mut room = Recorded::new();
+    let id = room.start();
+    for change in [
+        Change::Omit("track TR_a is left out".into()),
+        Change::Warn("down".into()),
+        Change::Clear("down".into()),
+        Change::End(recording::STOPPED),
+    ] {
+        room.change(&id, &change);
+    }
+    let details = recording::info_of(&room.get(&id)).details;
+    assert_eq!(
+        details,
+        "End reason: StopEgress API; gap: track TR_a is left out"
+    );
 }

@@ -1,20 +1,24 @@
 //! Decides whether a node continues a recording, whether another one must follow it, and which path it may use.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use flotilla_model::State;
-use flotilla_model::id::{EntryId, NodeId};
+use flotilla_model::id::{EntryId, NodeId, UnixMillis};
 use flotilla_model::operation::{Operation, Recorded, Stage};
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 
-use super::{Change, Content, LIMIT_REACHED, Plan, STOPPED, info_of, with_suffix};
+use super::{Change, Content, FileInfo, LIMIT_REACHED, Plan, STOPPED, info_of, with_suffix};
 use crate::api::Code;
 use crate::api::step::Context;
+use crate::convert::nanos;
 
 /// LiveKit's end reason for a room or track that is gone.
 pub const SOURCE_CLOSED: &str = "Source closed";
 const NODE_STOPPED: &str = "Node stopped";
+/// A failure after this much recorded time lets the successor start at once.
+const STABLE_AFTER_NS: i64 = 60_000_000_000;
 const DUPLICATE: &str = "Another region records the room";
 /// The attribute of a recorder whose egress is its room's automatic one. Other regions see only the recorder.
 const AUTOMATIC: &str = "flotilla.automatic_egress";
@@ -96,6 +100,36 @@ pub(super) fn is_interruption(change: &Change) -> bool {
     }
 }
 
+/// Returns how many egresses in a row have failed quickly, if `change` interrupts this one at `now`.
+pub(super) fn failures(egress: &Operation, change: &Change, now: UnixMillis) -> u8 {
+    let files = info_of(egress).file_results;
+    let is_stable = |file: &FileInfo| (1..nanos(now) - STABLE_AFTER_NS).contains(&file.started_at);
+    match (&egress.automatic, change) {
+        (Some(automatic), Change::Fail(_)) if !files.iter().any(is_stable) => {
+            automatic.failures.saturating_add(1)
+        }
+        _ => 0,
+    }
+}
+
+/// Returns the open egress that continues `id`, directly or after others.
+pub(in crate::api) fn open_successor(state: &State, id: &EntryId) -> Option<Arc<Operation>> {
+    let interrupted = state.operation(id).filter(|one| one.automatic.is_some())?;
+    let predecessor =
+        |one: &&Arc<Operation>| state.operation(one.automatic.as_ref()?.predecessor.as_ref()?);
+    let continues = |one: &Arc<Operation>| {
+        let mut earlier = std::iter::successors(predecessor(&one), predecessor);
+        one.room == interrupted.room
+            && one.stage < Stage::Ending
+            && earlier.any(|one| one.id == *id)
+    };
+    state
+        .open_operations()
+        .values()
+        .find(|one| continues(one))
+        .cloned()
+}
+
 /// Returns a path with the egress's id, if its file would replace that of an open, interrupted or duplicate egress.
 ///
 /// Call it on an up-to-date state, before the file is created. The later of two egresses then sees the other.
@@ -109,7 +143,10 @@ pub fn own_name(context: Context<'_>, egress: &Operation, plan: &Plan) -> Option
         (theirs.bucket() == plan.bucket()).then_some(())
     };
     let is_taken = if file.started_at == 0 {
-        (egress.automatic.as_ref()).is_some_and(|one| one.predecessor.is_some())
+        // A participant that joins again must not replace its earlier file.
+        let may_recur =
+            matches!(plan.content, Content::Participant(..)) && !plan.has_time_in_path();
+        (egress.automatic.as_ref()).is_some_and(|one| one.predecessor.is_some() || may_recur)
             || (context.state.open_operations().values())
                 .any(|other| other.id != egress.id && has_same_path(other).is_some())
     } else {

@@ -19,8 +19,8 @@ const PARTICIPANT_IS_FULL: Refusal = "16 other tracks of its publisher are recor
 const ROOM_IS_FULL: Refusal = "its room has half of what `recording.max_per_node` allows";
 /// The bounds of the default reserve. A node's pressure rises below 64 MiB.
 const RESERVE_BYTES: [u64; 2] = [128 << 20, 2 << 30];
-/// The spare bytes that a recording needs to begin.
-const START_BYTES: u64 = 32 << 20;
+/// The spare bytes that a recording needs to begin, without and with video. So no successor takes what audio needs.
+const START_BYTES: [u64; 2] = [32 << 20, 128 << 20];
 /// A recording ends if the spare bytes would not last it this long. So the one that fills a disk ends first.
 const DISK_HORIZON_SECONDS: u64 = 300;
 /// The shortest time over which a bitrate is averaged, because video begins with a key frame.
@@ -29,7 +29,7 @@ const AVERAGE_SECONDS_MIN: u64 = 10;
 /// The space of a file system, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
-    /// What this process can still write.
+    /// What any user can still write.
     pub free: u64,
     /// The whole file system.
     pub size: u64,
@@ -52,7 +52,9 @@ pub struct Progress {
     pub bytes: u64,
     /// The length of the part.
     pub duration: Duration,
-    /// The time since the egress began.
+    /// Whether the file takes video.
+    pub has_video: bool,
+    /// The time since the egress's first packet.
     pub age: Duration,
     /// The result of [`Disk::spare_bytes`]. `None` for a store.
     pub spare_bytes: Option<u64>,
@@ -65,7 +67,7 @@ impl Progress {
     /// Returns `resource_exhausted` if the disk has no room for it.
     pub fn check(self, config: &RecordingConfig) -> Result<Option<&'static str>, ApiError> {
         let needed = match self.bytes {
-            0 => START_BYTES,
+            0 => START_BYTES[usize::from(self.has_video)],
             bytes => {
                 bytes / self.duration.as_secs().max(AVERAGE_SECONDS_MIN) * DISK_HORIZON_SECONDS
             }
@@ -94,12 +96,13 @@ pub(super) fn place(
     let free = state.free_recording_nodes(egress, config.max_per_node);
     let node = *free.first().ok_or(NO_FREE_NODE)?;
     // A backend chooses how many other egresses there are, and a participant does not.
-    let Some(pending) = state.operation(&egress.id) else {
+    let is_of_publisher = |one: &&std::sync::Arc<Operation>| {
+        (one.automatic.as_ref()).is_some_and(|automatic| automatic.recorded != Recorded::Room)
+    };
+    let Some(pending) = state.operation(&egress.id).filter(is_of_publisher) else {
         return Ok(node);
     };
-    let Some(publisher) = publisher_of(state, pending) else {
-        return Ok(node);
-    };
+    let publisher = publisher_of(state, pending).ok_or("its track or participant is gone")?;
     let open = state.open_operations();
     // Earlier pending ones count too, because the leader starts all of them at once.
     let own = open.values().filter(|other| {

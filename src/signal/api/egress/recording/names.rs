@@ -87,6 +87,11 @@ impl Plan {
         }
     }
 
+    pub(super) fn has_time_in_path(&self) -> bool {
+        let path = &self.filepath;
+        path.is_empty() || path.ends_with('/') || path.contains("{time}") || path.contains("{utc}")
+    }
+
     /// Expands the requested path. Times are in UTC.
     pub(super) fn filename(&self, info: &EgressInfo, track: Option<&RecordedTrack>) -> String {
         let path = self.expand(info, track, usize::MAX);
@@ -120,7 +125,9 @@ impl Plan {
                 escape(track.publisher.as_str(), false, bytes_max),
             ));
         }
-        let mut template = self.filepath.clone();
+        // This precedes the expansion, so that the names `a` and `a.mp4` stay apart.
+        let stem = (self.filepath.rsplit_once('.')).filter(|(_, end)| EXTENSIONS.contains(end));
+        let mut template = stem.map_or(&*self.filepath, |(stem, _)| stem).to_owned();
         if template.is_empty() || template.ends_with('/') {
             template += match self.content {
                 Content::Track(_) => "{track_id}-{time}",
@@ -138,13 +145,9 @@ impl Plan {
                 path += expanded.as_deref().unwrap_or(piece);
             }
         }
-        let stem = path
-            .rsplit_once('.')
-            .filter(|(_, end)| EXTENSIONS.contains(end))
-            .map_or(&*path, |(stem, _)| stem);
-        let root = if stem.starts_with('/') { "/" } else { "" };
+        let root = if path.starts_with('/') { "/" } else { "" };
         let segments = Vec::from_iter(
-            stem.split('/')
+            path.split('/')
                 .filter(|segment| !matches!(*segment, "" | ".")),
         );
         format!(
@@ -294,7 +297,7 @@ mod tests {
     fn any_name_gets_a_valid_path_of_its_own() {
         let long = ["é".repeat(500), "é".repeat(501), "a/".repeat(490) + "a"];
         let names = [
-            "..", ".", "../a", "a\\..", "a\n", "/a", "a/", "a//b", "a/b", "a_b",
+            "..", ".", "../a", "a\\..", "a\n", "/a", "a/", "a//b", "a/b", "a_b", "a_b.ts",
         ];
         let mut paths = std::collections::BTreeSet::new();
         for name in names.into_iter().chain(long.iter().map(String::as_str)) {

@@ -35,8 +35,8 @@ pub enum Search {
 pub struct Selection<'a> {
     /// Each with its lower-case MIME type. With two channels, the flag says whether it is on the right one.
     pub tracks: Vec<(&'a Track, &'a str, Option<bool>)>,
-    /// Why a track is left out.
-    pub problem: Option<String>,
+    /// Why tracks are left out.
+    pub problems: Vec<String>,
 }
 
 fn mime_of(track: &Track) -> Option<&str> {
@@ -98,7 +98,11 @@ impl Plan {
         }
         let ready = Vec::from_iter(room.tracks().filter_map(|(publisher, track)| {
             let is_wanted = track.announced && self.content.includes(publisher, track);
-            is_wanted.then_some((publisher, track, mime_of(track)?))
+            let mime = mime_of(track)?;
+            // A camera with another codec must not keep a participant's audio from being recorded.
+            let is_left_out =
+                matches!(self.content, Content::Participant(..)) && !is_supported(mime);
+            (is_wanted && !is_left_out).then_some((publisher, track, mime))
         }));
         let mut named = self.content.named_tracks().into_iter();
         if let Some(sid) = named.find(|sid| ready.iter().all(|(_, track, _)| track.sid != **sid)) {
@@ -182,7 +186,9 @@ impl Plan {
                 selection.tracks.push((track, mime, is_right));
                 continue;
             };
-            selection.problem = Some(format!("track {} {problem}", track.sid));
+            selection
+                .problems
+                .push(format!("track {} {problem}", track.sid));
         }
         selection
     }
