@@ -376,7 +376,8 @@ fn documented_limits_match_the_config_keys_and_metric_names() {
     let metrics = concat!(
         include_str!("../node/telemetry.rs"),
         include_str!("../node/telemetry/audience.rs"),
-        include_str!("../node/telemetry/media.rs")
+        include_str!("../node/telemetry/media.rs"),
+        include_str!("../node/telemetry/services.rs")
     );
     let folder = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
     let sources = ["net", "node", "signal", "media"].map(|name| sources(&folder(name)));

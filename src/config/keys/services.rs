@@ -157,7 +157,7 @@ pub(super) const KEYS: &[Key] = &[
     node(
         "recording.storage.s3.force_path_style",
         "true or false",
-        "false",
+        "only for an IP address, or a bucket with a dot",
         "Put the bucket into the URL's path.",
     ),
     node(

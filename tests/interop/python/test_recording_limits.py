@@ -90,7 +90,7 @@ def test_an_automatic_recording_continues_in_a_new_file_at_its_limit(room, tmp_p
         first, second = asyncio.run(scenario(cluster.url(1)))
     assert second.file_results[0].started_at - first.file_results[0].ended_at < 0.5e9
     assert f"continues {first.egress_id}" in second.details
-    assert Audio(second.file_results[0].location).heard(LOW) == pytest.approx(4.5, abs=1.5)
+    assert Audio(second.file_results[0].location).heard(LOW) == pytest.approx(5.5, abs=1.2)
 
 
 def test_a_participant_gets_only_its_share_and_replaces_no_recorder(room, tmp_path):

@@ -25,6 +25,7 @@ impl Recorded {
 
     fn with_tracks(records_tracks: bool) -> Self {
         let mut config = SessionConfig::clone(&config());
+        config.region = "here".to_owned();
         config.recording.directory = Some("/recordings".into());
         let composite = json!({"audio_only": true, "file_outputs": [{"filepath": "call"}]});
         let request = proto::RoomEgress {
