@@ -529,9 +529,7 @@ impl World {
             InboxMessage::ReplaysPending(is_pending) => {
                 task.session.handle(now, Input::ReplaysPending(is_pending));
             }
-            InboxMessage::Release(epoch, gone)
-                if task.session.epoch().is_none_or(|own| own < epoch) =>
-            {
+            InboxMessage::Release(epoch, gone) if task.session.yields_to(epoch) => {
                 task.release_tx = Some(gone);
                 let client = task.client;
                 let connection = task.connection.take();

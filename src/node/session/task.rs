@@ -423,8 +423,7 @@ impl Task {
                     .await
             }
             Message::Release(epoch, gone) => {
-                // Ignore a takeover claim unless its epoch is newer than this session's epoch.
-                if self.session.epoch().is_none_or(|own| own < epoch) {
+                if self.session.yields_to(epoch) {
                     self.on_release = Some(gone);
                     self.link.close();
                     self.ended = Some(LeaveReason::Unknown);

@@ -191,7 +191,10 @@ fn gaps_in_stored_chunks_add_at_most_an_hour_of_silence() {
     let part = || record(&mut copying(OGG), beeps(1, [0], |at| at), 1);
     let parts = Vec::from_iter((0..10).map(|day| (day * 86_400_000, part())));
     let frames = join(OGG, &parts);
-    assert_eq!(frames.last().map(|last| last.time / 48_000), Some(3600 + 10));
+    assert_eq!(
+        frames.last().map(|last| last.time / 48_000),
+        Some(3600 + 10)
+    );
     assert_eq!(
         frames.iter().filter(|frame| frame.data.len() > 3).count(),
         100

@@ -288,7 +288,9 @@ def test_every_tone_is_in_the_mix_and_in_the_tracks_file_with_any_delay(single, 
         found = tones_in(info.file_results[0].location, pitches)
         print(info.file_results[0].filename, len(found), "tones; the first lasts", round(found[0][2], 3))
         assert [hertz for hertz, *_ in found] == pitches
-        assert [length for *_, length in found] == pytest.approx(96 * [0.2], abs=0.03)
+        # The SDK does not send what it gets before its negotiation ends. That took up to 0.05 s.
+        assert found[0][2] == pytest.approx(0.17, abs=0.05)
+        assert [length for *_, length in found[1:]] == pytest.approx(95 * [0.2], abs=0.03)
         assert found[-1][1] - found[1][1] == pytest.approx(94 * 0.2, abs=0.1)
 
 

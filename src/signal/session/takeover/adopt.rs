@@ -126,8 +126,8 @@ pub(in crate::session) struct Adoption {
     proposed_epoch: Epoch,
     /// The newest room state received with an event.
     newest: Option<Arc<Room>>,
-    /// Whether the session has requested its state from the other nodes with [`Output::Claim`].
-    claiming: bool,
+    /// The epoch with which the session has requested its state from the other nodes, in [`Output::Claim`].
+    claimed: Option<Epoch>,
     /// Whether the log moves the participant here without this session's `Rehome`.
     is_standby: bool,
     /// Data messages received during the takeover. A full queue drops the oldest.
@@ -171,7 +171,7 @@ impl Session {
             proposed_epoch: replaced.unwrap_or(participant.epoch),
             is_standby: replaced.is_some(),
             newest: None,
-            claiming: false,
+            claimed: None,
             data: VecDeque::new(),
             data_bytes: 0,
             until,
@@ -250,6 +250,21 @@ impl Session {
         }
     }
 
+    /// Whether another node's claim with this epoch ends the session.
+    ///
+    /// A standby's claim can arrive while the client already resumes here. That resume moves the participant again, so it stays.
+    #[must_use]
+    pub fn yields_to(&self, claimed: Epoch) -> bool {
+        match &self.phase {
+            Phase::Live(live) => live.epoch < claimed,
+            Phase::Adopting(adoption) => match adoption.claimed {
+                Some(own) => own < claimed,
+                None => !adoption.is_resumed(&self.core),
+            },
+            _ => true,
+        }
+    }
+
     /// Like [`Self::epoch`], but still returns the epoch after a takeover by another node has ended
     /// this session.
     #[must_use]
@@ -274,7 +289,7 @@ impl Adoption {
 
     /// Whether the client's media may already depend on this session.
     pub(in crate::session) const fn may_be_restored(&self) -> bool {
-        self.is_standby || self.claiming
+        self.is_standby || self.claimed.is_some()
     }
 
     /// Returns the participant's newest known record.
@@ -412,8 +427,8 @@ impl Adoption {
             return Flow::Stay;
         };
         let is_ours = me.home == core.config.node && me.epoch > self.proposed_epoch;
-        if is_ours && !self.claiming {
-            self.claiming = true;
+        if is_ours && self.claimed.is_none() {
+            self.claimed = Some(me.epoch);
             core.output(Output::Claim {
                 epoch: me.epoch,
                 replaced,

@@ -358,6 +358,11 @@ fn takeover_with_a_stale_epoch_retries_with_the_current_one() {
     world.join_default("alice");
     let before = world.room().participants[&Identity::from("alice")].clone();
     let next = world.begin_adopt("alice", parameters(true));
+    assert!(
+        !world.clients[next]
+            .session
+            .yields_to(Epoch(before.epoch.0 + 1))
+    );
     // Apply a competing `Rehome` first, which makes this takeover's epoch stale.
     world.command(Command::Rehome {
         moves: vec![Rehome {
@@ -373,6 +378,9 @@ fn takeover_with_a_stale_epoch_retries_with_the_current_one() {
     assert_eq!((present.home, present.epoch), (NodeId(2), claimed));
     let replaced = world.clients[next].replaced.expect("it saw the move");
     assert!(before.epoch < replaced && replaced < claimed);
+    // The competitor's claim may arrive only now.
+    let session = &world.clients[next].session;
+    assert!(!session.yields_to(replaced) && session.yields_to(Epoch(claimed.0 + 1)));
 }
 
 #[test]
