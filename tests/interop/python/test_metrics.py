@@ -94,7 +94,7 @@ def test_every_query_of_the_dashboard_and_the_alerts_has_data(tmp_path, room):
             await asyncio.to_thread(Cluster.wait, has_all_data, 60, "each query has data")
 
     # A single region has no metrics of regions.
-    cluster = Cluster(regions=["fra", "nyc"], metrics=True)
+    cluster = Cluster(regions=["fra", "nyc"], metrics=True, settings={"recording": {"directory": str(tmp_path)}})
     # Prometheus starts first, because it waits 5 s before it scrapes.
     with prometheus(tmp_path, cluster) as query:
         try:
