@@ -18,14 +18,17 @@ const WAIT_MAX: Duration = Duration::from_millis(1200);
 /// How long to drop new video packets after detecting congestion. The pause gives the congestion
 /// notice time to reach the sending engine, which may run on another node.
 const VIDEO_PAUSE: Duration = Duration::from_millis(400);
+/// How long after that pause the rest of a frame is dropped, if the pause has dropped its beginning.
+const FRAME_REST_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of packets per queue. A full queue drops packets as if they had exceeded their
 /// queueing delay.
 const PACKETS_MAX: usize = 1024;
 
-/// The SSRC and marker bit of a video packet, used to drop whole frames.
+/// The SSRC, timestamp and marker bit of a video packet, used to drop whole frames.
 #[derive(Clone, Copy, Debug)]
 pub struct VideoPart {
     ssrc: [u8; 4],
+    timestamp: [u8; 4],
     ends_frame: bool,
 }
 
@@ -36,6 +39,7 @@ impl VideoPart {
         let header = packet.first_chunk::<12>()?;
         Some(Self {
             ssrc: *header.last_chunk()?,
+            timestamp: *header[4..].first_chunk()?,
             ends_frame: header[1] & 0x80 != 0,
         })
     }
@@ -76,6 +80,8 @@ pub struct Outbox {
     video: VecDeque<Queued>,
     open_frames: Vec<[u8; 4]>,
     paused_until: Option<Instant>,
+    /// The last packet of each SSRC that the pause has dropped.
+    dropped: Vec<VideoPart>,
     losses: Losses,
 }
 
@@ -88,7 +94,7 @@ impl Outbox {
         video: Option<VideoPart>,
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        if video.is_some() && self.paused_until.is_some_and(|until| now < until) {
+        if video.is_some_and(|part| self.pause_drops(now, part)) {
             self.losses.video += 1;
             return;
         }
@@ -111,6 +117,24 @@ impl Outbox {
             bytes,
         });
         self.expire(now);
+    }
+
+    fn pause_drops(&mut self, now: Instant, part: VideoPart) -> bool {
+        let Some(until) = self
+            .paused_until
+            .filter(|until| now < *until + FRAME_REST_MAX)
+        else {
+            self.dropped.clear();
+            return false;
+        };
+        if now < until {
+            self.dropped.retain(|earlier| earlier.ssrc != part.ssrc);
+            self.dropped.push(part);
+            return true;
+        }
+        self.dropped.iter().any(|earlier| {
+            !earlier.ends_frame && (earlier.ssrc, earlier.timestamp) == (part.ssrc, part.timestamp)
+        })
     }
 
     /// Queues a TURN response. It is never dropped, because TCP clients do not retransmit requests.
@@ -196,6 +220,7 @@ mod tests {
         for byte in packets.bytes() {
             let part = VideoPart {
                 ssrc: [1; 4],
+                timestamp: [byte.to_ascii_lowercase(); 4],
                 ends_frame: byte.is_ascii_uppercase(),
             };
             outbox.push(now, (byte != b'.').then_some(part), |out| out.push(byte));
@@ -232,6 +257,19 @@ mod tests {
         );
         assert_eq!(after_stall(VIDEO_WAIT_MAX), ("aAb..bB".into(), lost(3, 0)));
         assert_eq!(after_stall(WAIT_MAX), ("aAb".into(), lost(5, 2)));
+    }
+
+    #[test]
+    fn pause_that_ends_within_a_frame_drops_its_rest() {
+        let start = crate::test_epoch();
+        let mut outbox = Outbox::default();
+        outbox.block();
+        push(&mut outbox, start, "aA");
+        let paused = start + VIDEO_WAIT_MAX;
+        assert!(outbox.take_losses(paused).is_congested);
+        push(&mut outbox, paused, "bb");
+        push(&mut outbox, paused + VIDEO_PAUSE, "bBcC");
+        assert_eq!(outbox.ready(), b"cC");
     }
 
     #[test]
