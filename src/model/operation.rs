@@ -15,6 +15,7 @@ use crate::id::{
 use crate::limit::{OPERATION_MS, WORKER_REQUEST_MS};
 use crate::recording::Recording;
 use crate::region::Regions;
+use crate::room::Room;
 use crate::sealed::Sealed;
 use crate::webhook::Webhook;
 
@@ -81,6 +82,18 @@ pub enum Recorded {
     /// One track.
     #[cbor(n(2), tag(17))]
     Track(#[cbor(n(0), tag(17))] TrackSid),
+}
+
+impl Recorded {
+    /// Whether `room` still has it.
+    #[must_use]
+    pub fn exists_in(&self, room: &Room) -> bool {
+        match self {
+            Self::Room => true,
+            Self::Participant(_, sid) => room.participants.with_sid(sid).is_some(),
+            Self::Track(sid) => room.track(sid).is_some(),
+        }
+    }
 }
 
 /// A room's automatic egress. Of two regions' values, the greater wins.
@@ -179,6 +192,12 @@ impl Operation {
             recording: None,
             automatic: None,
         }
+    }
+
+    /// Returns the interrupted automatic egress that this one continues.
+    #[must_use]
+    pub fn predecessor(&self) -> Option<&EntryId> {
+        self.automatic.as_ref()?.predecessor.as_ref()
     }
 
     /// Orders reports, which can arrive late or twice. A result is final, except that an ingress has further streams.

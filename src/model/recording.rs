@@ -87,8 +87,7 @@ impl State {
 
     /// Whether another region has stored a stop of this recording, or of the one that it continues.
     pub fn is_stopped(&self, egress: &Operation) -> bool {
-        let predecessor = (egress.automatic.as_ref()).and_then(|one| one.predecessor.as_ref());
-        let mut ids = [&egress.id].into_iter().chain(predecessor);
+        let mut ids = [&egress.id].into_iter().chain(egress.predecessor());
         !self.revocations.is_empty()
             && ids.any(|id| self.revocations.contains_key(&RevocationKey::of_egress(id)))
     }

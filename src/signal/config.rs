@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_model::id::NodeId;
-use flotilla_model::participant::Client;
-use flotilla_model::participant::Participant;
-use flotilla_model::room::Room;
-use flotilla_model::room::{RoomOptions, RoomSetup};
+use flotilla_model::participant::{Client, Participant};
+use flotilla_model::room::{Room, RoomOptions, RoomSetup};
 
 use crate::ice_servers::IceServer;
 use crate::quirks::has_rust_core;

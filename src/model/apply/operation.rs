@@ -332,11 +332,6 @@ impl State {
         let former = interrupted.automatic.as_deref()?;
         let started_at = UnixMillis(u64::try_from(interrupted.started_at_ns / 1_000_000).ok()?);
         let room = self.rooms.get(&interrupted.room)?.clone();
-        let has_source = match &former.recorded {
-            Recorded::Room => true,
-            Recorded::Participant(_, sid) => room.participants.with_sid(sid).is_some(),
-            Recorded::Track(sid) => room.track(sid).is_some(),
-        };
         let automatic = Automatic {
             recorded: former.recorded.clone(),
             predecessor: Some(interrupted.id.clone()),
@@ -344,7 +339,7 @@ impl State {
         };
         let salt = room.services.egress.as_ref().and_then(|egress| egress.salt);
         // A later room of this name has its own egress.
-        (has_source && room.created_at <= started_at)
+        (former.recorded.exists_in(&room) && room.created_at <= started_at)
             .then(|| self.add_pending(at, &room, digest(&(salt, &interrupted.id)), automatic))
     }
 

@@ -53,7 +53,7 @@ struct Capture<'a> {
     video: Option<(Option<TrackSid>, String)>,
     /// The tracks of the last selection's room. Only a newer one is recorded from its beginning.
     announced: BTreeSet<TrackSid>,
-    /// Those that it has reported.
+    /// The reports about omitted tracks that this part has made.
     problems: BTreeSet<String>,
     progress: Progress,
     /// The time of the first packet, if an earlier part has it.

@@ -141,7 +141,7 @@ fn s3(store: &S3Upload, region: &str) -> Result<(AmazonS3Builder, String, PutOpt
         .with_disable_bulk_delete(true)
         .with_region(region)
         .with_bucket_name(&store.bucket)
-        // `Signer` does that.
+        // `Signer` signs each request, after it has added the checksum.
         .with_skip_signature(true);
     let mut options = PutOptions::default();
     for (key, value) in url::form_urlencoded::parse(store.tagging.as_bytes()) {

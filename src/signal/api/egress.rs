@@ -337,7 +337,7 @@ fn oldest_first(items: impl IntoIterator<Item = proto::EgressInfo>) -> proto::Li
 
 /// A successor may wait for long. It is listed meanwhile, so that a backend can stop it.
 fn is_listed(operation: &Operation) -> bool {
-    let is_successor = (operation.automatic.as_ref()).is_some_and(|one| one.predecessor.is_some());
+    let is_successor = operation.predecessor().is_some();
     operation.kind == OperationKind::Egress && (operation.stage >= Stage::Starting || is_successor)
 }
 

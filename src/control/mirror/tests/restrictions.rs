@@ -38,18 +38,23 @@ fn isolated_join(site: &Site, room: &str) -> Step {
         .expect("has no end")
 }
 
-#[test]
-fn revocation_removes_a_participant_from_the_copy_of_a_silent_region() {
-    let mut sites = ring();
-    assert!(sites[1].participant("r", "a").is_some());
-    let revoke = Command::Leave {
+/// Removes `a` from the room `r`, and revokes its tokens from before this time.
+fn revocation(before: flotilla_model::id::UnixMillis) -> Command {
+    Command::Leave {
         room: "r".into(),
         identity: "a".into(),
         sid: None,
         reason: LeaveReason::ParticipantRemoved,
-        revoke_before: Some(sites[3].clock),
+        revoke_before: Some(before),
         epoch: None,
-    };
+    }
+}
+
+#[test]
+fn revocation_removes_a_participant_from_the_copy_of_a_silent_region() {
+    let mut sites = ring();
+    assert!(sites[1].participant("r", "a").is_some());
+    let revoke = revocation(sites[3].clock);
     restrict(&mut sites[3], &revoke);
     for from in [3, 0] {
         replicate(&mut sites, from, 1);
@@ -60,14 +65,7 @@ fn revocation_removes_a_participant_from_the_copy_of_a_silent_region() {
 #[test]
 fn revocation_holds_in_the_region_that_got_it_and_later_in_the_holder() {
     let mut sites = ring();
-    let revoke = Command::Leave {
-        room: "r".into(),
-        identity: "a".into(),
-        sid: None,
-        reason: LeaveReason::ParticipantRemoved,
-        revoke_before: Some(sites[3].clock),
-        epoch: None,
-    };
+    let revoke = revocation(sites[3].clock);
     restrict(&mut sites[3], &revoke);
     assert_eq!(
         sites[3].apply(join("r", "a", 31)).result,

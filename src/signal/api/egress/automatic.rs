@@ -72,8 +72,7 @@ pub fn fail_pending(
             Ok(_) => error.code == Unavailable,
             Err(refusal) => recording::is_temporary(refusal),
         };
-    let automatic = pending.automatic.as_ref();
-    let is_successor = automatic.is_some_and(|one| one.predecessor.is_some());
+    let is_successor = pending.predecessor().is_some();
     if may_pass && attempts < ATTEMPTS || lacks_node && is_successor {
         return None;
     }
@@ -87,11 +86,13 @@ pub fn fail_pending(
         failure.webhooks.clear();
     }
     let expected = Some(pending.written_at);
-    Some(Command::Operation(if lacks_node && automatic.is_some() {
-        OperationCommand::Interrupt(failure.into(), expected, 1)
-    } else {
-        OperationCommand::Replace(failure.into(), expected)
-    }))
+    Some(Command::Operation(
+        if lacks_node && pending.automatic.is_some() {
+            OperationCommand::Interrupt(failure.into(), expected, 1)
+        } else {
+            OperationCommand::Replace(failure.into(), expected)
+        },
+    ))
 }
 
 pub(super) fn describe(pending: &Operation, request: Option<Request>) -> proto::EgressInfo {

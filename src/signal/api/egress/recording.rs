@@ -34,9 +34,7 @@ pub use limits::{Disk, LIMIT_REACHED, Progress};
 pub use names::{Layout, check_path, next_part, sibling, with_suffix};
 pub(super) use plan::ABILITIES;
 use plan::Refusal;
-pub use plan::{
-    AudioMixing, AzureBlobUpload, BITRATE_BPS, Content, GcpUpload, Plan, S3Upload, Store,
-};
+pub use plan::{AudioMixing, AzureBlobUpload, Content, GcpUpload, Plan, S3Upload, Store};
 pub use tracks::{Search, Selection};
 
 /// LiveKit's end reason for `StopEgress`.
@@ -347,7 +345,7 @@ fn note_missing_media(state: &flotilla_model::State, info: &mut EgressInfo, egre
     for file in info.file_results.iter().filter(|file| file.size == 0) {
         info.details += &format!("; gap: {} lacks its end", file.filename);
     }
-    if let Some(id) = (egress.automatic.as_ref()).and_then(|one| one.predecessor.as_ref()) {
+    if let Some(id) = egress.predecessor() {
         let earlier = state
             .operation(id)
             .and_then(|one| info_of(one).file_results.pop());

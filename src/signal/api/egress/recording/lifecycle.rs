@@ -54,10 +54,8 @@ pub fn next_action<'a>(
         return Action::End(STOPPED);
     }
     // A participant's next session gets its own automatic egress.
-    let has_session = |room: &Room| match egress.automatic.as_deref().map(|one| &one.recorded) {
-        Some(Recorded::Participant(_, sid)) => room.participants.with_sid(sid).is_some(),
-        _ => true,
-    };
+    let has_session =
+        |room: &Room| (egress.automatic.iter()).all(|one| one.recorded.exists_in(room));
     let room =
         (state.recorded_room(egress)).filter(|room| content.exists_in(room) && has_session(room));
     match room.zip(state.recorder(egress)) {
@@ -115,8 +113,7 @@ pub(super) fn failures(egress: &Operation, change: &Change, now: UnixMillis) -> 
 /// Returns the open egress that continues `id`, directly or after others.
 pub(in crate::api) fn open_successor(state: &State, id: &EntryId) -> Option<Arc<Operation>> {
     let interrupted = state.operation(id).filter(|one| one.automatic.is_some())?;
-    let predecessor =
-        |one: &&Arc<Operation>| state.operation(one.automatic.as_ref()?.predecessor.as_ref()?);
+    let predecessor = |one: &&Arc<Operation>| state.operation(one.predecessor()?);
     let continues = |one: &Arc<Operation>| {
         let mut earlier = std::iter::successors(predecessor(&one), predecessor);
         one.room == interrupted.room

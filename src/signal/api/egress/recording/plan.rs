@@ -12,7 +12,7 @@ pub use crate::config::Store;
 /// The sentence that ends the error for a request that neither a node nor a worker takes.
 pub(in crate::api) const ABILITIES: &str = "Nodes record a room's audio as Opus in Ogg or MP4, or one Opus, G.711, VP8, VP9 or H.264 track, as one file in S3, GCS, Azure or `recording.directory`. With `recording.copy_composites`, they record a participant or two tracks";
 /// LiveKit's bitrate for audio, in bits per second.
-pub const BITRATE_BPS: u32 = 128_000;
+const BITRATE_BPS: u32 = 128_000;
 
 /// Why nodes leave a request to the workers. It completes the words "no node takes it, because".
 pub(in crate::api) type Refusal = &'static str;
