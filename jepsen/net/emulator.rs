@@ -450,24 +450,29 @@ fn hosts(packet: &[u8]) -> Option<(Host, Host)> {
 }
 
 fn datagram(packet: &[u8], node: Host) -> Option<Datagram> {
+    const TCP: u8 = 6;
+    const UDP: u8 = 17;
+    const SYN_AND_ACK: u8 = 0x12;
+    const SYN: u8 = 0x02;
     let header = usize::from(packet[0] & 15) * 4;
-    let udp = packet.get(header..)?;
-    if packet[9] != 17 {
-        return None;
-    }
-    if udp.len() < 8 {
-        return None;
-    }
+    let segment = packet.get(header..)?;
+    let is_syn = packet[9] == TCP && segment.get(13)? & SYN_AND_ACK == SYN;
+    let payload = match packet[9] {
+        UDP => segment.get(8..)?,
+        _ if is_syn => &[],
+        _ => return None,
+    };
     let address =
         |at: usize| Ipv4Addr::new(packet[at], packet[at + 1], packet[at + 2], packet[at + 3]);
-    let number = |at: usize| u16::from_be_bytes([udp[at], udp[at + 1]]);
+    let number = |at: usize| u16::from_be_bytes([segment[at], segment[at + 1]]);
     Some(Datagram {
         at: now_ms() / 1e3,
         mac: MacAddress([2, 0, 0, 0, 0, node.0]),
         from: SocketAddrV4::new(address(12), number(0)),
         to: SocketAddrV4::new(address(16), number(2)),
-        length: usize::from(number(4)).saturating_sub(8),
-        payload: udp[8..].to_vec(),
+        length: payload.len(),
+        payload: payload.to_vec(),
+        is_syn,
     })
 }
 

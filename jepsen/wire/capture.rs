@@ -171,6 +171,7 @@ fn parse(at: f64, bytes: &[u8]) -> Option<Datagram> {
         to: SocketAddrV4::new(address(16), port(2)),
         length: usize::from(port(4)).saturating_sub(8),
         payload: udp[8..].to_vec(),
+        is_syn: false,
     })
 }
 

@@ -17,7 +17,8 @@
 //! A standby's first nomination in an ICE session also makes it the home.
 //!
 //! A home that is cut off from other nodes cannot know of that nomination. It may send until its
-//! client restarts ICE, or stops sending to it.
+//! client restarts ICE, or stops sending to it. If the client's WebSocket ends on another node, that
+//! home cannot know of the resume either. It may then send until the client stops sending to it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -135,6 +136,10 @@ pub(crate) struct WireChecker {
     nominators: HashSet<(MacAddress, String)>,
     /// The clients that a standby has nominated, and that have begun no ICE session since.
     unresumed: HashSet<Ipv4Addr>,
+    /// The node of each client's newest TCP connection.
+    signalling: HashMap<Ipv4Addr, Ipv4Addr>,
+    /// Each node and client whose newest common ICE session was signalled through another node.
+    forwarded: HashSet<(MacAddress, Ipv4Addr)>,
     /// When each client address last sent to each node address, in seconds.
     last_sent: HashMap<(SocketAddrV4, SocketAddrV4), f64>,
     /// The client address that was last answered in each ICE session.
@@ -181,6 +186,8 @@ impl WireChecker {
             homes: HashMap::new(),
             nominators: HashSet::new(),
             unresumed: HashSet::new(),
+            signalling: HashMap::new(),
+            forwarded: HashSet::new(),
             last_sent: HashMap::new(),
             session_addresses: HashMap::new(),
             sent: HashMap::new(),
@@ -212,6 +219,10 @@ impl WireChecker {
             (PacketKind::Rtp { ssrc, sequence }, true) => self.media(datagram, ssrc, sequence),
             (PacketKind::Rtcp { ssrc, index }, true) => self.report(datagram, ssrc, index),
             (PacketKind::Dtls(record), true) => self.record(datagram, record),
+            (PacketKind::Syn, false) if (self.is_node)(*datagram.to.ip()) => {
+                self.signalling
+                    .insert(*datagram.from.ip(), *datagram.to.ip());
+            }
             _ => {}
         }
     }
@@ -268,6 +279,13 @@ impl WireChecker {
         }
         if !nodes.contains(&datagram.mac) {
             nodes.push(datagram.mac);
+            let path = (datagram.mac, *datagram.to.ip());
+            let signalling = self.signalling.get(datagram.to.ip());
+            if signalling.is_some_and(|node| node != datagram.from.ip()) {
+                self.forwarded.insert(path);
+            } else {
+                self.forwarded.remove(&path);
+            }
         }
         let sessions = self.sessions.entry(key).or_default();
         if sessions.known.insert(session.clone()) {
@@ -564,7 +582,9 @@ impl WireChecker {
                     .last_sent
                     .get(&(datagram.to, datagram.from))
                     .is_some_and(|at| datagram.at < at + FENCE_SECONDS);
-                if !is_contacted || !self.unresumed.contains(&client) {
+                let is_unaware = self.unresumed.contains(&client)
+                    || self.forwarded.contains(&(datagram.mac, client));
+                if !is_contacted || !is_unaware {
                     self.report_stale_home(datagram);
                 }
                 return;

@@ -9,7 +9,7 @@ use std::net::SocketAddrV4;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub(crate) struct MacAddress(pub(crate) [u8; 6]);
 
-/// A captured UDP datagram.
+/// A captured UDP datagram, or a TCP SYN.
 #[derive(Clone, Debug)]
 pub(crate) struct Datagram {
     /// Capture time, in seconds since the Unix epoch.
@@ -21,6 +21,8 @@ pub(crate) struct Datagram {
     pub(crate) length: usize,
     /// The captured payload, which may be truncated.
     pub(crate) payload: Vec<u8>,
+    /// Whether this is a TCP SYN. Only the emulated network reports those.
+    pub(crate) is_syn: bool,
 }
 
 impl fmt::Display for Datagram {
@@ -58,6 +60,8 @@ pub(crate) enum PacketKind {
     Rtcp { ssrc: u32, index: Option<u32> },
     /// Any other DTLS record, with its sequence number if it is encrypted (RFC 6347 §4.1).
     Dtls(Option<u64>),
+    /// The start of a TCP connection.
+    Syn,
     /// An unrecognized datagram.
     Other,
 }
@@ -74,6 +78,9 @@ fn record(bytes: &[u8]) -> Option<u64> {
 impl Datagram {
     /// Classifies the datagram.
     pub(crate) fn classify(&self) -> PacketKind {
+        if self.is_syn {
+            return PacketKind::Syn;
+        }
         self.parse().unwrap_or(PacketKind::Other)
     }
 
@@ -197,6 +204,7 @@ pub(crate) mod tests {
             to,
             length: payload.len(),
             payload,
+            is_syn: false,
         }
     }
 

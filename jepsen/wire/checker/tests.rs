@@ -413,3 +413,25 @@ fn standby_becomes_the_home_by_its_nomination_and_shares_the_keys() {
         (1, 2, 2)
     );
 }
+
+#[test]
+fn home_of_a_forwarded_client_may_send_after_a_resume_until_the_client_is_silent() {
+    let stale = |signalling, at| {
+        let syn = Datagram {
+            is_syn: true,
+            ..datagram(0.0, signalling, 4000, false, Vec::new())
+        };
+        let wire = [
+            vec![syn],
+            connect(1, 5000, "a:x", Some(1)),
+            media(1, 5000, 7, 0..100),
+            connect(2, 5001, "b:y", None),
+            media(2, 5001, 8, 0..10),
+            vec![datagram(at, 1, 5000, true, rtp(7, 100, &[0; 4]))],
+        ];
+        run(wire.concat()).older_after_newer
+    };
+    assert_eq!(stale(3, 1.0), 0);
+    assert_eq!(stale(3, 4.0), 1);
+    assert_eq!(stale(1, 1.0), 1, "a direct client has closed its WebSocket");
+}
