@@ -216,6 +216,7 @@ impl WireChecker {
             (PacketKind::BindingRequest(_), true) => self.nomination(datagram),
             (PacketKind::BindingSuccess(transaction), true) => self.answer(datagram, transaction),
             (PacketKind::ClientHello(random), false) => self.hello(datagram.from, random),
+            (PacketKind::ClientHello(random), true) => self.hello(datagram.to, random),
             (PacketKind::Rtp { ssrc, sequence }, true) => self.media(datagram, ssrc, sequence),
             (PacketKind::Rtcp { ssrc, index }, true) => self.report(datagram, ssrc, index),
             (PacketKind::Dtls(record), true) => self.record(datagram, record),

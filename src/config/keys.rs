@@ -311,8 +311,8 @@ const KEYS: &[Key] = &[
     node(
         "rtc.read_interval",
         "duration, at most 10ms",
-        "1.8ms",
-        "Above 1,000 datagrams a second, a media thread reads its socket at most this often, or twice as often if it relays. That saves CPU time. `0s` reads at once.",
+        "5ms",
+        "Above 500 datagrams a second, a media thread reads its socket at most this often. Video and relays each halve the interval. That saves CPU time. `0s` reads at once.",
     ),
     cluster(
         "limit.max_metadata_size",

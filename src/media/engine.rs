@@ -700,6 +700,7 @@ impl Engine {
             .and_then(|peer| peer.transport.poll_event())
         {
             match event {
+                TransportEvent::FalseStart => self.router.peer_connected(now, id),
                 TransportEvent::Connected => {
                     self.router.peer_connected(now, id);
                     if self.peers.get(&id).is_some_and(|peer| peer.is_restored) {

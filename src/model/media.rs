@@ -159,6 +159,10 @@ pub struct Quirks {
     pub needs_stable_ssrcs: bool,
     /// The client passes repeated data messages to its application, and reports none that it has received.
     pub keeps_repeats: bool,
+    /// The client is known to work as the DTLS server with AES-GCM, and to accept media with the node's Finished.
+    pub accepts_false_start: bool,
+    /// The client's WebSocket has no compression. The first answer therefore rejects its unused video sections.
+    pub needs_short_descriptions: bool,
 }
 
 /// What a node withholds from a peer connection, so that a client without signalling resumes.

@@ -37,6 +37,7 @@ use crate::telemetry::Metrics;
 pub mod admin;
 mod agent;
 mod body;
+mod deflate;
 mod demo;
 mod forward;
 pub mod health;

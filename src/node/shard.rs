@@ -532,7 +532,8 @@ impl Shard {
             self.connections.handle_timeout(now, engine);
             self.flush(engine);
             self.dispatch_events(engine);
-            let read_at = self.pause.next_read(now, count, || engine.has_relays());
+            let has = || [engine.has_video(), engine.has_relays()];
+            let read_at = self.pause.next_read(now, count, has);
             let has_more = std::mem::take(&mut self.load.has_more);
             let at_quota = self.load.read_pause().min(self.pause.longest());
             // The timers wait too, because each would be a wakeup.

@@ -119,6 +119,10 @@ pub fn quirks(client: &Client, device: &str, is_recorder: bool) -> Quirks {
         // Pion reports a new SSRC as a new track, which LiveKit's egress worker ignores.
         needs_stable_ssrcs: is_recorder && client.sdk == Sdk::Go as i32,
         keeps_repeats: client.sdk == Sdk::Go as i32,
+        // Versions with one peer connection are recent enough for AES-GCM. With two, the client has the first answer.
+        accepts_false_start: client.single_peer_connection
+            && (has_rust_core(client) || client.sdk == Sdk::Js as i32 && !is_webkit(client)),
+        needs_short_descriptions: client.single_peer_connection && has_rust_core(client),
         ..Quirks::default()
     }
 }

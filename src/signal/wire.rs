@@ -11,7 +11,7 @@ use livekit_protocol::{
     JoinResponse, Pong, SignalRequest, SignalResponse, signal_request, signal_response,
 };
 use prost::Message as _;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use prost::encoding::{self, WireType, encode_key, encode_varint, encoded_len_varint};
 use thiserror::Error;
 
 /// A WebSocket data frame.
@@ -51,6 +51,41 @@ pub fn refreshed_token(encoded: &[u8]) -> Option<String> {
         signal_response::Message::RefreshToken(token) => Some(token),
         _ => None,
     }
+}
+
+/// Splits an encoded `join`, `answer` or `offer` into parts that must be compressed separately. Returns
+/// `None` for other responses, which include all that have a token.
+///
+/// The TURN credentials of a `join` are a part of their own. Otherwise another participant could guess
+/// them, from how its own metadata changes the message's length (RFC 7692 §8).
+#[must_use]
+pub fn compressible_parts(encoded: &[u8]) -> Option<[&[u8]; 3]> {
+    const JOIN: u32 = 1;
+    const DESCRIPTIONS: [u32; 2] = [2, 3];
+    const ICE_SERVERS: u32 = 5;
+    let mut rest = encoded;
+    let (response, _) = encoding::decode_key(&mut rest).ok()?;
+    if response != JOIN {
+        return DESCRIPTIONS
+            .contains(&response)
+            .then_some([encoded, &[], &[]]);
+    }
+    encoding::decode_varint(&mut rest).ok()?;
+    let mut secret: Option<std::ops::Range<usize>> = None;
+    while !rest.is_empty() {
+        let start = encoded.len() - rest.len();
+        let (field, kind) = encoding::decode_key(&mut rest).ok()?;
+        encoding::skip_field(kind, field, &mut rest, encoding::DecodeContext::default()).ok()?;
+        if field == ICE_SERVERS {
+            secret.get_or_insert(start..start).end = encoded.len() - rest.len();
+        }
+    }
+    let secret = secret.unwrap_or_default();
+    Some([
+        &encoded[..secret.start],
+        &encoded[secret.clone()],
+        &encoded[secret.end..],
+    ])
 }
 
 /// A home's message to the node that forwards its client. It travels among the responses, and ends at that node.

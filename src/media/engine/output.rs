@@ -79,6 +79,12 @@ impl Engine {
         self.router.has_relays()
     }
 
+    /// Returns whether any track is video. This visits every track.
+    #[must_use]
+    pub fn has_video(&self) -> bool {
+        self.router.has_video()
+    }
+
     /// Returns whether the caller must poll before it passes more input.
     #[must_use]
     pub fn is_backed_up(&self) -> bool {

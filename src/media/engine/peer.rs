@@ -268,6 +268,12 @@ impl Peer {
             setup: offer.remote().setup,
         };
         self.transport.set_remote(now, &remote)?;
+        if self.negotiation.remote().is_none()
+            && let Some(theirs) = offer.sctp_init()
+            && let Some(ours) = self.transport.accept_sctp_init(&theirs)
+        {
+            self.negotiation.set_sctp_init(&ours);
+        }
         let candidates = self.candidates(config);
         let local = local(&self.transport, config, &candidates);
         Ok(self.negotiation.answer(now, offer, &local, rng))
@@ -410,6 +416,7 @@ fn transport_config(
         } else {
             quirks.standby_candidate.and(Some(CheckMode::Nomination))
         },
+        takes_client_role: quirks.accepts_false_start,
         channels: match role {
             PeerRole::Subscriber if quirks.publisher_is_primary => ChannelPlan::Client,
             PeerRole::Subscriber => ChannelPlan::Server,

@@ -627,6 +627,13 @@ impl Router {
         tracks.any(|(_, track)| !track.outbound.is_empty() || track.inbound.is_some())
     }
 
+    /// Returns whether any track is video.
+    pub fn has_video(&self) -> bool {
+        self.tracks
+            .iter()
+            .any(|(_, track)| track.kind == Kind::Video)
+    }
+
     /// Stops relaying a track to a node.
     pub fn stop_relay_to(&mut self, _now: Instant, track: &TrackSid, node: NodeId) {
         let Some(&key) = self.by_sid.get(track) else {

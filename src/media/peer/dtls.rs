@@ -1,5 +1,5 @@
 //! DTLS 1.2 on top of rtc-dtls (RFC 6347, RFC 5764, RFC 8842). The node is the DTLS server, unless
-//! the client chooses `a=setup:passive` (see `active`).
+//! the client chooses `a=setup:passive` or the node takes the client role (see `active`).
 //!
 //! The transport passes in datagrams and polls for datagrams and events. This wrapper adds:
 //! - record validation and handshake reassembly (`record`);
@@ -37,7 +37,7 @@ pub use certificate::{Certificate, CertificateError, Fingerprint};
 pub use fuzz::check_handshake;
 pub use snapshot::DtlsSnapshot;
 
-use active::{Active, drain_transmits};
+use active::{Active, UNCONFIRMED_RECORDS, drain_handshake, drain_transmits};
 use flight::Flight;
 use passive::Passive;
 use record::{ContentType, Reassembly, Record};
@@ -67,8 +67,12 @@ const SRTP_PROFILES: [SrtpProtectionProfile; 2] = [
 /// Exporter label for SRTP keying material (RFC 5764 §4.2).
 const EXPORTER_LABEL: &str = "EXTRACTOR-dtls_srtp";
 
+const WRONG_FINGERPRINT: &str = "the client's certificate does not match its SDP fingerprint";
+
 /// An event that the DTLS layer reports to its `Transport`.
 pub(super) enum DtlsEvent {
+    /// The node may send before the client's Finished, because the client's certificate and signature are verified.
+    FalseStart,
     /// The handshake completed, and the client's certificate matches its SDP fingerprint.
     Connected,
     /// Decrypted application data.
@@ -109,6 +113,10 @@ pub(super) struct Dtls {
     pub(super) has_last_flight_timer: bool,
     /// Retransmission state for the DTLS client role. `None` if this node is the DTLS server.
     active: Option<Active>,
+    /// Whether the DTLS client role offers only AES-GCM, and sends with its Finished (RFC 7918).
+    pub(super) has_false_start: bool,
+    /// The session from a False Start until the client's Finished.
+    unconfirmed: Option<(Box<Endpoint>, DtlsSnapshot)>,
     /// Sequence counter for the plaintext records passed to rtc-dtls.
     records_in: u64,
     /// Sequence number of the next plaintext record to send.
@@ -140,6 +148,8 @@ impl Dtls {
             flight: Flight::new(flight::INTERVAL_MIN),
             has_last_flight_timer: true,
             active: None,
+            has_false_start: false,
+            unconfirmed: None,
             records_in: 0,
             records_out: 0,
             early_bytes: 0,
@@ -187,9 +197,11 @@ impl Dtls {
         self.sequence
     }
 
-    /// Derives the SRTP contexts. Returns `None` if not connected or SRTP was not negotiated.
+    /// Derives the SRTP contexts. Returns `None` without verified keys, or if SRTP was not negotiated.
     pub(super) fn srtp(&self) -> Option<(SrtpSender, SrtpReceiver)> {
-        let Phase::Connected(endpoint) = &self.phase else {
+        let ((Phase::Connected(endpoint), _) | (_, Some((endpoint, _)))) =
+            (&self.phase, &self.unconfirmed)
+        else {
             return None;
         };
         let state = endpoint.get_connection_state(PEER)?;
@@ -211,6 +223,11 @@ impl Dtls {
 
     pub(super) fn is_connected(&self) -> bool {
         matches!(self.phase, Phase::Connected(_))
+    }
+
+    /// Whether the handshake has ever completed.
+    pub(super) const fn was_established(&self) -> bool {
+        self.session.is_some()
     }
 
     /// Sets the fingerprint from the client's SDP. It is verified once the handshake is complete.
@@ -327,6 +344,12 @@ impl Dtls {
                 self.early_records.push(record.bytes.to_vec());
                 return Ok(());
             }
+            Phase::Connecting(_)
+                if self.unconfirmed.is_some() && record.content == ContentType::ApplicationData =>
+            {
+                self.early_records.push(record.bytes.to_vec());
+                return Ok(());
+            }
             // A buffered duplicate of the client's Finished.
             Phase::Unverified(_) | Phase::Connected(_) if is_handshake => return Ok(()),
             _ => return self.feed(now, record.bytes),
@@ -406,7 +429,18 @@ impl Dtls {
             self.fail(passive::INTERNAL);
             return Err(Discard::DtlsRefused);
         };
-        let sent = drain_transmits(endpoint);
+        let sent = if handshaking {
+            drain_handshake(endpoint)
+        } else {
+            drain_transmits(endpoint)
+        };
+        let has_finished = sent
+            .iter()
+            .any(|one| snapshot::sequence_after(one).is_some());
+        if handshaking && has_finished && read.is_ok() {
+            self.false_start(now)
+                .map_err(|reason| self.refuse(reason))?;
+        }
         if let Some(active) = self.active.as_mut()
             && !sent.is_empty()
         {
@@ -461,9 +495,7 @@ impl Dtls {
             }
             // Not a failure: clients send close_notify when they leave.
             EndpointEvent::PeerClosed => {
-                self.phase = Phase::Closed;
-                self.flight.end();
-                self.handshake_deadline = None;
+                self.close(now, false);
                 self.events.push_back(DtlsEvent::Closed);
             }
             _ => {}
@@ -487,9 +519,7 @@ impl Dtls {
         };
         if self.session.as_ref().map(DtlsSnapshot::client) != Some(expected) {
             self.close(now, true);
-            self.events.push_back(DtlsEvent::Failed(
-                "the client's certificate does not match its SDP fingerprint",
-            ));
+            self.events.push_back(DtlsEvent::Failed(WRONG_FINGERPRINT));
             return;
         }
         if let Phase::Unverified(endpoint) = std::mem::replace(&mut self.phase, Phase::Closed) {
@@ -502,6 +532,7 @@ impl Dtls {
 
     fn fail(&mut self, reason: &'static str) {
         self.phase = Phase::Closed;
+        self.unconfirmed = None;
         self.flight.end();
         self.handshake_deadline = None;
         self.events.push_back(DtlsEvent::Failed(reason));
@@ -510,8 +541,10 @@ impl Dtls {
     /// Encrypts and queues application data. Fails the connection at the end of this home's range of
     /// record numbers, because a number that is used twice could repeat a nonce.
     pub(super) fn send(&mut self, now: Instant, data: &[u8]) -> Result<(), Discard> {
-        let Phase::Connected(endpoint) = &mut self.phase else {
-            return Err(Discard::NotConnected);
+        let endpoint = match (&mut self.phase, &mut self.unconfirmed) {
+            (Phase::Connected(endpoint), _) => endpoint,
+            (_, Some((endpoint, _))) if self.sequence < UNCONFIRMED_RECORDS.end => endpoint,
+            _ => return Err(Discard::NotConnected),
         };
         // Keep one number for close_notify.
         if self.sequence + 1 >= self.sequence_end {
@@ -533,6 +566,8 @@ impl Dtls {
     /// Closes the connection. Sends close_notify if `alert` is set; a takeover closes silently.
     pub(super) fn close(&mut self, now: Instant, alert: bool) {
         let phase = std::mem::replace(&mut self.phase, Phase::Closed);
+        let unconfirmed = self.unconfirmed.take();
+        let phase = unconfirmed.map_or(phase, |(endpoint, _)| Phase::Unverified(endpoint));
         if let Phase::Connecting(mut endpoint)
         | Phase::Unverified(mut endpoint)
         | Phase::Connected(mut endpoint) = phase
@@ -604,7 +639,7 @@ fn endpoint_for(
         .ok_or(Discard::Malformed)?;
 
     let mut endpoint = Endpoint::new(PEER, TransportProtocol::UDP, None);
-    let config = certificate.config();
+    let config = certificate.config(false);
     endpoint
         .connect(now, PEER, config, Some(state))
         .map_err(|_| Discard::Malformed)?;

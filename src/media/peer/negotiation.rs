@@ -279,6 +279,8 @@ pub struct Negotiation {
     published: BTreeMap<TrackSid, Publication>,
     subscriptions: Vec<Subscription>,
     remote: Option<Remote>,
+    /// The node's `a=sctp-init`. Every answer repeats it, because another value would ask for a new association.
+    sctp_init: Option<String>,
     /// Earliest time for the next offer that changes tracks.
     paced_until: Option<Instant>,
     /// Mids of recently freed sections, each with the time at which it may be reused.
@@ -327,6 +329,7 @@ impl Negotiation {
             published: BTreeMap::new(),
             subscriptions: Vec::new(),
             remote: None,
+            sctp_init: None,
             paced_until: None,
             reusable_at: Vec::new(),
             allows_mixed: role == PeerRole::Subscriber,

@@ -1,7 +1,7 @@
 //! Data channels (RFC 8831, RFC 8832, RFC 9260), built on rtc-sctp and rtc-datachannel.
 //!
-//! This module handles plaintext SCTP packets, and the transport handles encryption. Normally the
-//! client initiates the association. After a takeover, this node restores or restarts it. The
+//! This module handles plaintext SCTP packets, and the transport handles encryption. The client
+//! initiates the association, unless `start` does. After a takeover, this node restores or restarts it. The
 //! [`ChannelPlan`] selects the side that opens the channels.
 //!
 //! Outgoing messages wait in a bounded queue per channel until rtc-sctp can send them.
@@ -12,6 +12,7 @@ mod forward_tsn;
 mod message;
 mod packet;
 mod slow_consumer;
+mod start;
 mod takeover;
 mod wire;
 
@@ -46,6 +47,7 @@ use channel::{Outgoing, from_label, label};
 use flow_control::FlowControl;
 use forward_tsn::ForwardTsnLimiter;
 use slow_consumer::{ConsumerState, SlowConsumerDetector};
+use start::Start;
 use takeover::delivered::Delivered;
 use takeover::restart::AssociationRestart;
 use takeover::restore::RestoredAssociation;
@@ -187,6 +189,7 @@ pub(super) struct Sctp {
     is_dtls_client: bool,
     limits: DataLimits,
     endpoint: Endpoint,
+    start: Start,
     current: Option<Session>,
     pending: VecDeque<Session>,
     /// Tracks the association state for takeover snapshots.
@@ -239,6 +242,7 @@ impl Sctp {
             check_at: None,
             limits,
             endpoint,
+            start: Start::Undecided,
             current: None,
             pending: VecDeque::new(),
             tracker: AssociationTracker::default(),
@@ -300,6 +304,9 @@ impl Sctp {
         if self.flow_control.is_overrun_by(&packet) || self.hold.is_overrun_by(&packet) {
             return Err(Discard::LimitReached);
         }
+        if self.ignores_init(&packet) {
+            return Ok(());
+        }
         self.slow_consumer.note_received(&packet);
         self.tracker.note_received(&packet);
         self.delivered.note_received(&packet);
@@ -311,7 +318,7 @@ impl Sctp {
         self.deliver(now, packet.clone())?;
         // DATA may share a packet with the COOKIE ECHO.
         if self.promote(now) {
-            self.start_log(&packet);
+            self.start_log(wire::tag(&packet));
         }
         self.hold.note_received(&packet, self.streams());
         self.drive(now)
@@ -500,7 +507,10 @@ impl Sctp {
             .into_iter()
             .partition(|other| is_ours(other.handle));
         // After a new DTLS handshake, Chromium starts an association itself and keeps its channels.
-        let restarted_channels = self.restart.as_ref().map(AssociationRestart::channels);
+        let restarted_channels = match std::mem::replace(&mut self.start, Start::Done) {
+            Start::Initiated { .. } => None,
+            _ => self.restart.as_ref().map(AssociationRestart::channels),
+        };
         self.restart
             .take_if(|restart| restart.initiated(session.handle));
         self.pending = kept;
@@ -581,6 +591,7 @@ impl Sctp {
     fn reset_after_panic(&mut self) -> Result<(), Discard> {
         let queues = std::mem::replace(self, Self::new(self.plan, self.limits.clone()));
         self.is_dtls_client = queues.is_dtls_client;
+        self.start = Start::Done;
         self.events = queues.events;
         self.hold = queues.hold;
         self.hold.reset(None);

@@ -310,6 +310,8 @@ pub struct Section {
     pub transport: TransportAttributes,
     /// The data channels' SCTP port, from `a=sctp-port`.
     pub sctp_port: Option<u16>,
+    /// The SCTP INIT chunk in base64, from `a=sctp-init` (draft-hancke-tsvwg-snap).
+    pub sctp_init: Option<String>,
     /// The `a=max-message-size` value in bytes. 0 means unlimited.
     pub max_message_size: Option<u64>,
 }
@@ -354,6 +356,13 @@ impl Description {
         let is_named = |section: &&Section| section.mid == mid;
         let hinted = self.sections.get(hint).filter(is_named);
         hinted.or_else(|| self.sections.iter().find(is_named))
+    }
+
+    /// Returns `a=sctp-init` of the section that has the data channels.
+    #[must_use]
+    pub fn sctp_init(&self) -> Option<&str> {
+        let has_data = |one: &&Section| one.media == Media::Application && !one.is_rejected();
+        self.sections.iter().find(has_data)?.sctp_init.as_deref()
     }
 
     /// Returns the transport attributes of the BUNDLE-tagged section, with session-level fallbacks.

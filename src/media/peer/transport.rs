@@ -52,6 +52,9 @@ pub struct TransportConfig {
     pub timeouts: IceTimeouts,
     /// Why the node sends connectivity checks, if it does.
     pub ice_checks: Option<CheckMode>,
+    /// Whether the node takes the DTLS client role if the client's offer allows it. It then sends media
+    /// with its Finished, and starts the SCTP association.
+    pub takes_client_role: bool,
     /// The side that opens the data channels.
     pub channels: ChannelPlan,
     /// Size, rate and delay limits for the data channels.
@@ -68,6 +71,7 @@ pub struct RemoteParameters {
     /// The client's certificate fingerprint, from `a=fingerprint:sha-256`.
     pub fingerprint: Fingerprint,
     /// `a=setup`: with [`Setup::Passive`] the node sends the ClientHello, otherwise the client does.
+    /// [`TransportConfig::takes_client_role`] is the exception.
     pub setup: Setup,
 }
 
@@ -82,6 +86,8 @@ pub enum RemoteError {
 /// An event emitted by a [`Transport`].
 #[derive(Debug)]
 pub enum TransportEvent {
+    /// Media may be sent, one round trip before [`Self::Connected`] (RFC 7918).
+    FalseStart,
     /// ICE and DTLS are connected. Emitted again when an ICE restart completes.
     Connected,
     /// The client closed the DTLS connection.
@@ -193,6 +199,7 @@ impl Transport {
         rng: &mut (impl RngCore + ?Sized),
     ) -> Self {
         dtls.rsa_bits_min = config.rsa_bits_min;
+        dtls.has_false_start = config.takes_client_role;
         let mut ice = IceAgent::new(config.shard, config.timeouts, rng);
         if let Some(mode) = config.ice_checks {
             ice.enable_checks(mode, rng);
@@ -518,10 +525,20 @@ impl Transport {
             let _ = self.after_dtls(now);
         }
         if !self.dtls.has_begun() {
-            self.must_send_client_hello = remote.setup == Setup::Passive;
+            self.must_send_client_hello = match remote.setup {
+                Setup::Passive => true,
+                Setup::ActPass => self.dtls.has_false_start,
+                Setup::Active => false,
+            };
             self.advance_on_path(now);
         }
         Ok(())
+    }
+
+    /// Takes the SCTP INIT chunk from the client's first offer, and returns the node's INIT for the answer.
+    /// Returns `None` if the association needs its usual handshake.
+    pub fn accept_sctp_init(&mut self, chunk: &[u8]) -> Option<Bytes> {
+        self.sctp.accept_init(chunk)
     }
 
     /// Handles a connectivity check for one of our ufrags, or the response to the node's own check.
@@ -597,9 +614,16 @@ impl Transport {
         let mut outcome = Ok(());
         while let Some(event) = self.dtls.poll_event() {
             match event {
+                DtlsEvent::FalseStart => {
+                    self.start_srtp();
+                    self.sctp.set_dtls_role(true);
+                    self.sctp.start(now, true);
+                    self.events.push_back(TransportEvent::FalseStart);
+                }
                 DtlsEvent::Connected => {
                     self.start_srtp();
                     self.sctp.set_dtls_role(self.dtls.is_active());
+                    self.sctp.start(now, false);
                     self.events.push_back(TransportEvent::Connected);
                     self.advance_on_path(now);
                 }
@@ -611,7 +635,12 @@ impl Transport {
                 }
                 DtlsEvent::Data(packet) => outcome = outcome.and(self.sctp.handle(now, packet)),
                 DtlsEvent::Closed => self.events.push_back(TransportEvent::Closed),
-                DtlsEvent::Failed(reason) => self.events.push_back(TransportEvent::Failed(reason)),
+                DtlsEvent::Failed(reason) => {
+                    if !self.dtls.was_established() {
+                        self.close(now, false);
+                    }
+                    self.events.push_back(TransportEvent::Failed(reason));
+                }
             }
         }
         self.after_sctp(now);
@@ -638,7 +667,10 @@ impl Transport {
     }
 
     fn start_srtp(&mut self) {
-        if let Some((sender, receiver)) = self.dtls.srtp() {
+        // A second sender with the keys of a False Start would repeat its SRTCP indices.
+        if self.sender.is_none()
+            && let Some((sender, receiver)) = self.dtls.srtp()
+        {
             self.sender = Some(sender);
             self.receiver = Some(Box::new(receiver));
         }

@@ -2,7 +2,7 @@
 //!
 //! The WebSocket library has no extensions. [`Inflated`] sits below it and turns each compressed
 //! message into an ordinary frame. It is inactive until [`Compression::negotiate`] accepts the
-//! client's offer. Responses stay uncompressed, as the extension allows.
+//! client's offer. [`super::deflate`] handles the other direction.
 
 use std::io::{self, Read as _};
 use std::pin::Pin;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 const EXTENSION: &str = "permessage-deflate";
 /// The `Sec-WebSocket-Extensions` response value. It disables context takeover (RFC 7692 §7.1.1),
 /// so a connection keeps no deflate state between messages.
-const RESPONSE_HEADER: HeaderValue = HeaderValue::from_static(
+pub(super) const RESPONSE_HEADER: HeaderValue = HeaderValue::from_static(
     "permessage-deflate; server_no_context_takeover; client_no_context_takeover",
 );
 /// Maximum bytes per read from the connection.
@@ -36,7 +36,7 @@ const BURST: Duration = Duration::from_secs(4);
 const TAIL: &[u8] = &[0, 0, 0xff, 0xff, 1, 0, 0, 0xff, 0xff];
 
 const FINAL: u8 = 0x80;
-const COMPRESSED: u8 = 0x40;
+pub(super) const COMPRESSED: u8 = 0x40;
 const OPCODE: u8 = 0x0f;
 const CLOSE: u8 = 8;
 const MASKED: u8 = 0x80;
@@ -180,6 +180,15 @@ impl Header {
             length: 2 + extended + mask.map_or(0, |mask| mask.len()),
         })
     }
+}
+
+/// Returns the header and the length of the first frame, if `bytes` has all of it.
+pub(super) fn whole_frame(bytes: &[u8]) -> Option<(Header, usize)> {
+    let header = Header::read(bytes)?;
+    let len = usize::try_from(header.payload)
+        .ok()?
+        .checked_add(header.length)?;
+    (len <= bytes.len()).then_some((header, len))
 }
 
 impl Frames {

@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tonic::codegen::Service as _;
 
+use super::deflate::{Deflated, Negotiated};
 use super::forward::Forwarded;
 use super::inflate::{Compression, Inflated};
 use super::target::{LenientHead, normalize};
@@ -60,8 +61,11 @@ pub async fn serve_one(
     header_timeout: Duration,
 ) {
     let of_requests = activity.clone();
+    let negotiated = Negotiated::default();
+    let stream = Box::new(Deflated::new(stream, negotiated.clone()));
     let connection = serve_http(stream, move |mut request| {
         let mut router = router.clone();
+        let negotiated = negotiated.clone();
         let activity = of_requests.clone();
         request.extensions_mut().insert(activity.client.ip());
         async move {
@@ -74,7 +78,7 @@ pub async fn serve_one(
             if !is_upgrade {
                 activity.enter(Phase::Idle);
             }
-            response
+            response.inspect(|response| negotiated.observe(response))
         }
     });
     let reason = tokio::select! {

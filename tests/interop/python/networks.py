@@ -130,13 +130,17 @@ class Networks:
         Cluster.wait(lambda: "node is up" in log.read_text(), 30, f"{name} is up")
 
     @contextlib.contextmanager
-    def clients(self, rules, has_ipv4):
-        """Creates a client namespace behind `rules` and a port-randomising NAT. Yields its command prefix."""
+    def clients(self, rules, has_ipv4, loss=0):
+        """Creates a client namespace behind `rules` and a port-randomising NAT. Yields its command prefix.
+
+        Each direction loses `loss` percent of its UDP packets.
+        """
+        loss = f"meta l4proto udp numgen random mod 100 < {loss} drop;" if loss else ""
         self.run("router", "nft", "-f", "-", text=f"""
             flush ruleset inet
             table inet wall {{
                 chain outbound {{ {rules}; }}
-                chain passing {{ type filter hook forward priority 0; iifname net2 jump outbound; }}
+                chain passing {{ type filter hook forward priority 0; {loss} iifname net2 jump outbound; }}
                 chain leaving {{ type nat hook postrouting priority 100; ip saddr 198.18.2.0/24 masquerade fully-random; }}
             }}
         """)

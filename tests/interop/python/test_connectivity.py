@@ -29,6 +29,7 @@ NETWORKS = {
     "no-udp": (f"{LATE_RELAYS}; meta l4proto udp drop", "tcp"),
     "tcp-443": (f"{LATE_RELAYS}; tcp dport 443 accept; drop", "tcp"),
     "tls-443": (f"{PLAIN_TURN} drop; {ICE_TCP} drop; tcp dport 443 accept; drop", "turn-tls"),
+    "lossy": ("tcp dport 443 drop; udp dport 443 drop", "udp"),
     # Block TCP 443, because a busy Chromium may connect with TURN over TLS first and never switch to UDP.
     "udp-443": ("udp dport 443 accept; tcp dport 7880 accept; drop", "turn-udp"),
 }
@@ -38,7 +39,7 @@ NETWORKS = {
 @pytest.mark.parametrize("network", [pytest.param(name, marks=[pytest.mark.long] * (name == "no-udp")) for name in NETWORKS])
 def test_sdks_connect_through_restrictive_firewalls(networks, program, network):  # noqa: F811
     rules, best = NETWORKS[network]
-    urls = PLAIN_URLS if network == "udp-443" else SECURE_URLS
+    urls = PLAIN_URLS if network in ("udp-443", "lossy") else SECURE_URLS
 
     async def check(sdk, room, identity, took):
         def kinds():
@@ -82,7 +83,7 @@ def test_sdks_connect_through_restrictive_firewalls(networks, program, network):
         alice, bob = (token(f"firefox-{network}", identity) for identity in ("alice", "bob"))
         await pair(Agent("firefox", [*inside, "node", JS / "firefox.mjs", urls[0], alice, urls[1], bob]))
 
-    with networks.clients(rules, has_ipv4=network != "ipv6-only") as inside:
+    with networks.clients(rules, has_ipv4=network != "ipv6-only", loss=10 * (network == "lossy")) as inside:
         asyncio.run(calls(inside))
 
 

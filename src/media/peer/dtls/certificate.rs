@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest;
 use rtc_crypto::{RTCCryptoProvider, SignatureScheme};
+use rtc_dtls::cipher_suite::CipherSuiteId;
 use rtc_dtls::config::{ConfigBuilder, ExtendedMasterSecretType, HandshakeConfig};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::RSAPublicKey;
@@ -110,6 +111,7 @@ pub struct Certificate {
     provider: Arc<dyn RTCCryptoProvider>,
     fingerprint: Fingerprint,
     config: Arc<HandshakeConfig>,
+    gcm_config: Arc<HandshakeConfig>,
 }
 
 impl Certificate {
@@ -197,8 +199,15 @@ impl Certificate {
     }
 
     /// Returns the rtc-dtls configuration for the DTLS client role and for imported sessions.
-    pub(super) fn config(&self) -> Arc<HandshakeConfig> {
-        self.config.clone()
+    ///
+    /// With `is_gcm_only`, the peer cannot choose AES-CM for SRTP, which Chromium prefers. Nor can an
+    /// attacker choose a weaker cipher for the data of a False Start (RFC 7918 §5).
+    pub(super) fn config(&self, is_gcm_only: bool) -> Arc<HandshakeConfig> {
+        if is_gcm_only {
+            self.gcm_config.clone()
+        } else {
+            self.config.clone()
+        }
     }
 
     fn prepare(
@@ -216,25 +225,35 @@ impl Certificate {
                 "its key must be ECDSA on the curve P-256".to_owned(),
             ));
         }
-        let config = ConfigBuilder::default()
-            .with_crypto_provider(provider.clone())
-            .with_certificates(vec![inner.clone()])
-            .with_srtp_protection_profiles(SRTP_PROFILES.to_vec())
-            // Skip certificate chain validation, because the SDP fingerprint is verified after
-            // the handshake.
-            .with_insecure_skip_verify(true)
-            // Admit RSA keys below 2,048 bits. `check_key_size` applies the configured bound.
-            .with_insecure_verification(true)
-            .with_extended_master_secret(ExtendedMasterSecretType::Request)
-            // The name is arbitrary, because WebRTC authenticates by fingerprint.
-            .with_server_name("flotilla".to_owned())
-            // `Flight` decides when to retransmit. With this short interval, rtc-dtls
-            // retransmits whenever its timeout handler is called.
-            .with_flight_interval(Duration::from_millis(1))
-            .build(true, None)
-            .map_err(|error| CertificateError::Unusable(error.to_string()))?;
+        let build = |builder: ConfigBuilder| {
+            builder
+                .with_crypto_provider(provider.clone())
+                .with_certificates(vec![inner.clone()])
+                // Skip certificate chain validation, because the SDP fingerprint is verified after
+                // the handshake.
+                .with_insecure_skip_verify(true)
+                // Admit RSA keys below 2,048 bits. `check_key_size` applies the configured bound.
+                .with_insecure_verification(true)
+                .with_extended_master_secret(ExtendedMasterSecretType::Request)
+                // The name is arbitrary, because WebRTC authenticates by fingerprint.
+                .with_server_name("flotilla".to_owned())
+                // `Flight` decides when to retransmit. With this short interval, rtc-dtls
+                // retransmits whenever its timeout handler is called.
+                .with_flight_interval(Duration::from_millis(1))
+                .build(true, None)
+                .map(Arc::new)
+                .map_err(|error| CertificateError::Unusable(error.to_string()))
+        };
+        let any = ConfigBuilder::default().with_srtp_protection_profiles(SRTP_PROFILES.to_vec());
+        let gcm = ConfigBuilder::default()
+            .with_srtp_protection_profiles(vec![SRTP_PROFILES[0]])
+            .with_cipher_suites(vec![
+                CipherSuiteId::Tls_Ecdhe_Ecdsa_With_Aes_128_Gcm_Sha256,
+                CipherSuiteId::Tls_Ecdhe_Rsa_With_Aes_128_Gcm_Sha256,
+            ]);
         Ok(Self {
-            config: Arc::new(config),
+            config: build(any)?,
+            gcm_config: build(gcm)?,
             fingerprint: Fingerprint::of(der),
             inner,
             provider,

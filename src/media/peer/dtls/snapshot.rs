@@ -104,13 +104,13 @@ impl DtlsSnapshot {
         }
     }
 
-    /// Parses the state that rtc-dtls exports for an established connection.
+    /// Parses the state that rtc-dtls exports once the node has sent its Finished.
     pub(super) fn read(exported: &[u8], client: Fingerprint) -> Option<Self> {
         let mut aligned = rkyv::util::AlignedVec::<16>::with_capacity(exported.len());
         aligned.extend_from_slice(exported);
         let state = rkyv::from_bytes::<LibraryState, rancor::Error>(&aligned).ok()?;
         aligned.as_mut_slice().zeroize();
-        if state.local_epoch != EPOCH || state.remote_epoch != EPOCH {
+        if state.local_epoch != EPOCH || state.remote_epoch > EPOCH {
             return None;
         }
         let (server_random, client_random) = if state.is_client {

@@ -1,6 +1,8 @@
 //! DTLS handshakes against an rtc-dtls client in either role, over a lossy network with virtual
 //! time. The client retransmits flights as browsers do.
 
+mod false_start;
+
 use proptest::prelude::*;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_model::media::OfferedSection;
 use flotilla_model::track::Kind;
 use rand::Rng;
@@ -59,6 +60,12 @@ impl Offer {
     /// Returns the client's transport parameters.
     pub fn remote(&self) -> &Remote {
         &self.remote
+    }
+
+    /// Returns the client's SCTP INIT chunk, if it offers SNAP in valid base64.
+    #[must_use]
+    pub fn sctp_init(&self) -> Option<Vec<u8>> {
+        BASE64_STANDARD.decode(self.description.sctp_init()?).ok()
     }
 
     /// Returns the audio and video sections that send or receive.
@@ -162,6 +169,11 @@ impl Negotiation {
         })
     }
 
+    /// Sets the node's SCTP INIT chunk for all answers.
+    pub fn set_sctp_init(&mut self, chunk: &[u8]) {
+        self.sctp_init = Some(BASE64_STANDARD.encode(chunk));
+    }
+
     /// Applies an SDP offer and returns the answer. Assigns free media sections to pending
     /// subscriptions.
     pub fn answer(
@@ -183,6 +195,9 @@ impl Negotiation {
         if self.quirks.needs_dependency_descriptor {
             self.add_dependency_descriptor();
         }
+        if self.quirks.needs_short_descriptions && self.version == 0 {
+            self.reject_spare_video();
+        }
         self.version += 1;
         let written = self.describe(local, local.setup);
         self.commit_slots();
@@ -193,6 +208,16 @@ impl Negotiation {
             self.schedule_negotiation(now);
         }
         written
+    }
+
+    /// Rejects the video sections without a track, so that descriptions fit into TCP's initial window
+    /// (RFC 6928). A later track needs a new offer anyway, which then adds its section.
+    fn reject_spare_video(&mut self) {
+        for section in &mut self.sections {
+            section.rejected |= section.only_receives(Kind::Video)
+                && matches!(section.slot, Slot::Free { .. })
+                && Some(&section.mid) != self.bundle_tag.as_ref();
+        }
     }
 
     /// Adds the dependency descriptor to the sections that carry AV1 to the client, although the
@@ -377,6 +402,7 @@ impl Negotiation {
             Body::Data {
                 port: local.sctp_port,
                 message_bytes_max: local.message_bytes_max,
+                init: self.sctp_init.clone(),
             }
         } else {
             Body::Media(Box::new(self.media_body(section)))

@@ -57,6 +57,7 @@ impl Negotiation {
         this.requested_sections_max = limits.sections_max;
         this.negotiate_at = None;
         if let Some((offer, answer)) = descriptions {
+            this.restore_sctp_init(&answer);
             match role {
                 // A publisher connection needs no restoring: it has no subscriptions, and the
                 // client's next offer contains all state.
@@ -91,6 +92,7 @@ impl Negotiation {
         let remote = remote(from_client.description()?)?;
         let mut this = if role == PeerRole::Publisher {
             let mut this = Self::restore(now, role, limits, None, used, rng)?;
+            this.restore_sctp_init(&answer);
             this.restore_answered(now, offer, answer, rng)?;
             this.version = 1;
             this
@@ -109,6 +111,14 @@ impl Negotiation {
         }
 
         Ok(this)
+    }
+
+    fn restore_sctp_init(&mut self, answer: &Parsed) {
+        if self.role != PeerRole::Subscriber
+            && let Ok(answer) = answer.description()
+        {
+            self.sctp_init = answer.sctp_init().map(str::to_owned);
+        }
     }
 
     /// Suspends negotiation until the client resumes.

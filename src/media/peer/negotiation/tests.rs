@@ -15,6 +15,7 @@ use crate::peer::sdp::tests::{captures, mutate};
 use crate::peer::sdp::{self, Description};
 
 mod codecs;
+mod first_answer;
 mod subscriber;
 
 /// A negotiation with a virtual clock and a seeded random generator.

@@ -6,6 +6,7 @@ mod latency;
 mod log;
 mod restart;
 mod restore;
+mod start;
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

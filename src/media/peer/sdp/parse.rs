@@ -214,6 +214,7 @@ impl Parser {
                 rtcp_mux: false,
                 transport: TransportAttributes::default(),
                 sctp_port: None,
+                sctp_init: None,
                 max_message_size: None,
             },
             simulcast: None,
@@ -457,6 +458,7 @@ impl SectionBuilder {
             "sctp-port" => {
                 section.sctp_port = Some(value.parse().map_err(|_| malformed("sctp-port"))?);
             }
+            "sctp-init" => section.sctp_init = Some(value.to_owned()),
             "max-message-size" => {
                 let size = value.parse().map_err(|_| malformed("max-message-size"))?;
                 section.max_message_size = Some(size);

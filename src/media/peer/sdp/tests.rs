@@ -382,6 +382,7 @@ fn serialized_sdp_round_trips_through_the_parser() {
         OutgoingSection {
             mid: "0".to_owned(),
             body: Body::Data {
+                init: None,
                 port: 5000,
                 message_bytes_max: 65_536,
             },

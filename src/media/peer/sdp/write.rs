@@ -63,6 +63,8 @@ pub enum Body {
         port: u16,
         /// Maximum accepted message size in bytes.
         message_bytes_max: u64,
+        /// The node's SCTP INIT chunk in base64, if it replaces the handshake.
+        init: Option<String>,
     },
     /// An `m=audio` or `m=video` section.
     Media(Box<MediaBody>),
@@ -124,6 +126,7 @@ pub fn write(outgoing: &Outgoing<'_>) -> String {
             Body::Data {
                 port,
                 message_bytes_max,
+                init,
             } => {
                 line(
                     &mut text,
@@ -131,6 +134,9 @@ pub fn write(outgoing: &Outgoing<'_>) -> String {
                 );
                 write_transport(&mut text, outgoing, &section.mid, candidates);
                 line(&mut text, format_args!("a=sctp-port:{port}"));
+                if let Some(init) = init {
+                    line(&mut text, format_args!("a=sctp-init:{init}"));
+                }
                 line(
                     &mut text,
                     format_args!("a=max-message-size:{message_bytes_max}"),

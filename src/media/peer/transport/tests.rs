@@ -28,6 +28,7 @@ fn config(channels: ChannelPlan) -> TransportConfig {
     TransportConfig {
         shard: 0,
         ice_checks: None,
+        takes_client_role: false,
         rsa_bits_min: crate::peer::dtls::RSA_BITS_MIN,
         certificate: CERTIFICATE.with(Clone::clone),
         timeouts: IceTimeouts::default(),

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 use bytes::{Bytes, BytesMut};
 use flotilla_signal::wire::{self, Confirmation};
 
-use crate::api::inflate::Header;
+use crate::api::inflate::whole_frame;
 
 /// Maximum bytes of unconfirmed frames. Beyond that, the client resumes after a takeover.
 const UNCONFIRMED_MAX: usize = 512 * 1024;
@@ -96,14 +96,6 @@ impl Journal {
             ..Self::default()
         };
     }
-}
-
-fn whole_frame(bytes: &[u8]) -> Option<(Header, usize)> {
-    let header = Header::read(bytes)?;
-    let len = usize::try_from(header.payload)
-        .ok()?
-        .checked_add(header.length)?;
-    (len <= bytes.len()).then_some((header, len))
 }
 
 #[cfg(test)]

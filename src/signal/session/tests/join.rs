@@ -144,6 +144,8 @@ fn sdp_offer_and_tracks_in_a_join_request_reach_the_media_engine_immediately() {
                     standby_candidate: None,
                     needs_stable_ssrcs: false,
                     keeps_repeats: false,
+                    accepts_false_start: _,
+                    needs_short_descriptions: _,
                 },
             restore: None,
         },

@@ -401,10 +401,10 @@ impl Sctp {
         }
     }
 
-    /// Starts the log of the association whose handshake `packet` has completed.
-    pub(crate) fn start_log(&mut self, packet: &[u8]) {
+    /// Starts the log of a new association, in which this node has the verification tag `tag`.
+    pub(crate) fn start_log(&mut self, tag: Option<u32>) {
         if self.limits.delays_sacks
-            && let Some(tag) = wire::tag(packet)
+            && let Some(tag) = tag
             && let Some(first) = self.tracker.first_tsn(tag)
         {
             self.hold

@@ -115,6 +115,7 @@ impl Sctp {
         reported: &[(Channel, u16)],
         previous: Option<PreviousAssociation>,
     ) {
+        self.skip_start();
         if self.restart.is_some() || self.restored.is_some() || self.is_open(Channel::Reliable) {
             return;
         }

@@ -12,8 +12,8 @@ use minicbor::{Decode, Encode};
 use super::log::ReceiveLog;
 use crate::peer::sctp::CUSTOM_MAX;
 use crate::peer::sctp::wire::{
-    self, COOKIE_ECHO, Chunk, Data, FORWARD_TSN, INIT, INIT_ACK, RE_CONFIG, RESET_OUTGOING, SACK,
-    is_before, is_before_16,
+    self, COOKIE_ACK, COOKIE_ECHO, Chunk, Data, FORWARD_TSN, INIT, INIT_ACK, RE_CONFIG,
+    RESET_OUTGOING, SACK, is_before, is_before_16,
 };
 
 /// Maximum number of streams whose SSNs are tracked. A client normally has three.
@@ -159,11 +159,19 @@ impl AssociationTracker {
 
     /// Returns the client's initial TSN in the handshake in which this node chose `tag`.
     pub(crate) fn first_tsn(&self, tag: u32) -> Option<u32> {
-        let known = self
-            .handshakes
-            .iter()
-            .find(|one| one.ours.is_some_and(|ours| ours.tag == tag));
-        known.map(|handshake| handshake.client_first)
+        self.with_our_tag(tag).map(|known| known.client_first)
+    }
+
+    fn with_our_tag(&self, tag: u32) -> Option<&Handshake> {
+        let mut handshakes = self.handshakes.iter();
+        handshakes.find(|one| one.ours.is_some_and(|ours| ours.tag == tag))
+    }
+
+    /// Like [`Self::establish`], with this node's verification tag.
+    fn establish_ours(&mut self, tag: Option<u32>) {
+        if let Some(known) = tag.and_then(|tag| self.with_our_tag(tag)) {
+            self.establish(known.client_tag);
+        }
     }
 
     /// Continues tracking from a restored state.
@@ -193,9 +201,22 @@ impl AssociationTracker {
                 }
                 ours
             }
+            // The node may send nothing for a long time after a handshake that it has begun.
+            COOKIE_ACK => return self.establish_ours(wire::tag(packet)),
             _ => return,
         };
-        let Some(mut handshake) = Handshake::of(&chunk) else {
+        self.add_handshake(&chunk, ours);
+    }
+
+    /// Starts tracking an association whose INIT chunks were exchanged in SDP.
+    pub(crate) fn note_exchanged(&mut self, theirs: &Chunk<'_>, ours: &Chunk<'_>) {
+        let ours = LocalInit::of(ours);
+        self.add_handshake(theirs, ours);
+        self.establish_ours(ours.map(|ours| ours.tag));
+    }
+
+    fn add_handshake(&mut self, theirs: &Chunk<'_>, ours: Option<LocalInit>) {
+        let Some(mut handshake) = Handshake::of(theirs) else {
             return;
         };
         handshake.ours = ours;
