@@ -34,12 +34,11 @@ async def status_of_join(cluster, node, jwt):
 
 def test_isolated_region_stores_restrictions_and_creates_no_limited_room_anew(cluster):
     async def scenario():
-        await call(cluster, SIN, "CreateRoom", "limited", name="limited", max_participants=1)
         jwt = token("open", "anna")
         clients = Client(cluster.url(SIN), "open", "anna", jwt=jwt), *(Client(cluster.url(SIN), name, "ben") for name in ("deleted", "closed"))
         async with together(*clients) as (anna, *others):
-            # This call waits until all regions have the index records.
-            await call(cluster, NYC, "ListRooms", "open")
+            # Unlike a join, this call waits until all regions have its index record, and so the earlier ones.
+            await call(cluster, SIN, "CreateRoom", "limited", name="limited", max_participants=1)
             with cluster.node(SIN).frozen(), cluster.node(FRA).frozen():
                 close = "admin", "--address", cluster.node(NYC).admin_address, "--token", ADMIN_TOKEN, "close-room", "closed"
                 removal, deletion, closing = await asyncio.gather(
