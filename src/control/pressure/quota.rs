@@ -25,8 +25,9 @@ struct Level {
     pressure: [(u64, u32); 2],
 }
 
-/// The pauses are whole audio frames. No call is admitted for the last one: it absorbs a takeover.
-const LEVELS: [Level; 4] = [
+/// The pauses are whole audio frames. No call is admitted for the last two. The last one absorbs a takeover, and
+/// only the loss of a node starts it.
+const LEVELS: [Level; 5] = [
     Level {
         pause: Duration::ZERO,
         uses: 0..95,
@@ -47,6 +48,11 @@ const LEVELS: [Level; 4] = [
         uses: 70..u64::MAX,
         // Without a reserve, this node is no place for another node's paused rooms.
         pressure: [(80, FULL), (90, PAUSING)],
+    },
+    Level {
+        pause: Duration::from_millis(180),
+        uses: 75..u64::MAX,
+        pressure: [(85, FULL), (95, PAUSING)],
     },
 ];
 
@@ -90,17 +96,18 @@ impl Quota {
         }
     }
 
-    /// Takes the longest pause at once, if the node is near its quota.
+    /// Takes a much longer pause at once, if the node is near its quota.
     pub(super) fn use_reserve(&mut self, now: Instant) {
         if self.level > 0 {
-            self.level = LEVELS.len() - 1;
+            let is_rising = self.used >= LEVELS[self.level].uses.end;
+            self.level = (self.level + 2 + usize::from(is_rising)).min(LEVELS.len() - 1);
             self.settles_at = Some(now + WINDOW);
         }
     }
 
-    /// Whether even the longest pause does not keep the process from being throttled.
+    /// Whether the process is throttled, and its use alone leads to no longer pause.
     pub(super) const fn is_used_up(&self) -> bool {
-        self.level == LEVELS.len() - 1 && self.used >= USED_UP
+        LEVELS[self.level].uses.end == u64::MAX && self.used >= USED_UP
     }
 
     pub(super) const fn percent(&self) -> u32 {

@@ -23,6 +23,15 @@ const COMMAND_DELAY_MAX: Duration = Duration::from_millis(300);
 /// At [`MAX`], RTP of this age is discarded. It would be too late for a conversation, and delay all later packets.
 const AGE_MAX: Duration = Duration::from_millis(300);
 
+/// The part of a planned pause between reads that counts as a wait. [`WAIT`] leaves room for it.
+const COUNTED_PAUSE: Duration = Duration::from_millis(60);
+
+/// Returns how much of a datagram's `wait` shows pressure, if the thread pauses for `pause` between reads.
+#[must_use]
+pub fn counted_wait(wait: Duration, pause: Duration) -> Duration {
+    wait.saturating_sub(pause.saturating_sub(COUNTED_PAUSE))
+}
+
 /// Measures a media thread.
 #[derive(Debug)]
 pub struct ShardMeter {

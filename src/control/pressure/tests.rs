@@ -185,6 +185,9 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
         (true, 92, 2, 60, PAUSING),
         (true, 80, 2, 60, FULL),
         (false, 100, 3, 60, PAUSING),
+        (true, 100, 1, 180, MAX),
+        (false, 85, 4, 180, FULL),
+        (false, 72, 3, 60, 69),
     ] {
         for _ in 0..seconds {
             now += 1000 * MS;

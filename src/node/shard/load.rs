@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_control::pressure::shard::ShardMeter;
+use flotilla_control::pressure::shard::{ShardMeter, counted_wait};
 use flotilla_control::pressure::shed::{Shedder, Traffic};
 use flotilla_control::pressure::sickness::Probes;
 use flotilla_control::pressure::{MAX, PAUSING};
@@ -121,14 +121,14 @@ impl Shard {
         engine: &mut Engine,
     ) {
         self.load.datagrams += datagrams as u64;
+        let wait = counted_wait(std::mem::take(&mut self.load.wait), self.load.read_pause());
         let Load {
             meter,
             shedder,
             shared,
-            wait,
             ..
         } = &mut self.load;
-        if meter.record(begun, now, datagrams, std::mem::take(wait)) {
+        if meter.record(begun, now, datagrams, wait) {
             // The pauses hide the load that they have removed.
             let lowest = if shedder.paused() > 0 { PAUSING } else { 0 };
             shared
