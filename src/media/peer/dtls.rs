@@ -37,7 +37,7 @@ pub use certificate::{Certificate, CertificateError, Fingerprint};
 pub use fuzz::check_handshake;
 pub use snapshot::DtlsSnapshot;
 
-use active::{Active, UNCONFIRMED_RECORDS, drain_handshake, drain_transmits};
+use active::{Unconfirmed, drain_transmits};
 use flight::Flight;
 use passive::Passive;
 use record::{ContentType, Reassembly, Record};
@@ -111,12 +111,11 @@ pub(super) struct Dtls {
     flight: Flight,
     /// Whether a timer repeats the server's last flight, beyond what RFC 6347 §4.2.4 asks for.
     pub(super) has_last_flight_timer: bool,
-    /// Retransmission state for the DTLS client role. `None` if this node is the DTLS server.
-    active: Option<Active>,
+    /// Whether this node is the DTLS client.
+    is_active: bool,
     /// Whether the DTLS client role offers only AES-GCM, and sends with its Finished (RFC 7918).
     pub(super) has_false_start: bool,
-    /// The session from a False Start until the client's Finished.
-    unconfirmed: Option<(Box<Endpoint>, DtlsSnapshot)>,
+    unconfirmed: Option<Box<Unconfirmed>>,
     /// Sequence counter for the plaintext records passed to rtc-dtls.
     records_in: u64,
     /// Sequence number of the next plaintext record to send.
@@ -147,7 +146,7 @@ impl Dtls {
             reassembly: Reassembly::default(),
             flight: Flight::new(flight::INTERVAL_MIN),
             has_last_flight_timer: true,
-            active: None,
+            is_active: false,
             has_false_start: false,
             unconfirmed: None,
             records_in: 0,
@@ -177,7 +176,7 @@ impl Dtls {
         let mut this = Self::new(certificate);
         this.phase = Phase::Connected(endpoint);
         this.fingerprint = Some(session.client());
-        this.active = session.is_active().then(Active::default);
+        this.is_active = session.is_active();
         this.sequence = session.sequence();
         this.sequence_end = snapshot.range_end();
         this.session = Some(session);
@@ -199,10 +198,10 @@ impl Dtls {
 
     /// Derives the SRTP contexts. Returns `None` without verified keys, or if SRTP was not negotiated.
     pub(super) fn srtp(&self) -> Option<(SrtpSender, SrtpReceiver)> {
-        let ((Phase::Connected(endpoint), _) | (_, Some((endpoint, _)))) =
-            (&self.phase, &self.unconfirmed)
-        else {
-            return None;
+        let endpoint = match &self.phase {
+            Phase::Connected(endpoint) => endpoint,
+            Phase::Connecting(endpoint) if self.is_in_false_start() => endpoint,
+            _ => return None,
         };
         let state = endpoint.get_connection_state(PEER)?;
         let profile = match state.srtp_protection_profile() {
@@ -230,7 +229,7 @@ impl Dtls {
         self.session.is_some()
     }
 
-    /// Sets the fingerprint from the client's SDP. It is verified once the handshake is complete.
+    /// Sets the fingerprint from the client's SDP. The DTLS client role needs it before its handshake.
     pub(super) fn set_fingerprint(&mut self, now: Instant, fingerprint: Fingerprint) {
         self.fingerprint = Some(fingerprint);
         self.verify(now);
@@ -259,7 +258,7 @@ impl Dtls {
         if repeated {
             let mut datagrams = VecDeque::new();
             self.flight.handle_peer_retransmit(now, &mut datagrams);
-            self.retransmit(now, datagrams);
+            self.retransmit(datagrams);
         }
         outcome
     }
@@ -429,22 +428,13 @@ impl Dtls {
             self.fail(passive::INTERNAL);
             return Err(Discard::DtlsRefused);
         };
-        let sent = if handshaking {
-            drain_handshake(endpoint)
-        } else {
-            drain_transmits(endpoint)
-        };
-        let has_finished = sent
-            .iter()
-            .any(|one| snapshot::sequence_after(one).is_some());
-        if handshaking && has_finished && read.is_ok() {
-            self.false_start(now)
+        let mut sent = drain_transmits(endpoint);
+        if self.unconfirmed.is_some() {
+            // The endpoint's record numbers would repeat those of `seal`.
+            sent.clear();
+        } else if handshaking && read.is_ok() {
+            self.take_keys(&sent)
                 .map_err(|reason| self.refuse(reason))?;
-        }
-        if let Some(active) = self.active.as_mut()
-            && !sent.is_empty()
-        {
-            *active = Active::default();
         }
         for datagram in &sent {
             let after = snapshot::sequence_after(datagram);
@@ -475,11 +465,8 @@ impl Dtls {
 
     fn handle_event(&mut self, now: Instant, event: EndpointEvent) {
         match event {
-            EndpointEvent::HandshakeComplete => {
-                match std::mem::replace(&mut self.phase, Phase::Closed) {
-                    Phase::Connecting(endpoint) => self.finish_active(now, endpoint),
-                    other => self.phase = other,
-                }
+            EndpointEvent::HandshakeComplete if matches!(self.phase, Phase::Connecting(_)) => {
+                self.finish_active(now);
             }
             EndpointEvent::ApplicationData(data) if self.is_connected() => {
                 // Stop retransmitting, because application data proves that the client received our
@@ -541,10 +528,13 @@ impl Dtls {
     /// Encrypts and queues application data. Fails the connection at the end of this home's range of
     /// record numbers, because a number that is used twice could repeat a nonce.
     pub(super) fn send(&mut self, now: Instant, data: &[u8]) -> Result<(), Discard> {
-        let endpoint = match (&mut self.phase, &mut self.unconfirmed) {
-            (Phase::Connected(endpoint), _) => endpoint,
-            (_, Some((endpoint, _))) if self.sequence < UNCONFIRMED_RECORDS.end => endpoint,
-            _ => return Err(Discard::NotConnected),
+        if self.is_in_false_start() {
+            let record = self.seal(ContentType::ApplicationData, data);
+            self.transmits.extend(record.map(Bytes::from));
+            return Ok(());
+        }
+        let Phase::Connected(endpoint) = &mut self.phase else {
+            return Err(Discard::NotConnected);
         };
         // Keep one number for close_notify.
         if self.sequence + 1 >= self.sequence_end {
@@ -565,12 +555,15 @@ impl Dtls {
 
     /// Closes the connection. Sends close_notify if `alert` is set; a takeover closes silently.
     pub(super) fn close(&mut self, now: Instant, alert: bool) {
+        const CLOSE_NOTIFY: [u8; 2] = [1, 0];
         let phase = std::mem::replace(&mut self.phase, Phase::Closed);
-        let unconfirmed = self.unconfirmed.take();
-        let phase = unconfirmed.map_or(phase, |(endpoint, _)| Phase::Unverified(endpoint));
-        if let Phase::Connecting(mut endpoint)
-        | Phase::Unverified(mut endpoint)
-        | Phase::Connected(mut endpoint) = phase
+        if alert && let Some(record) = self.seal(ContentType::Alert, &CLOSE_NOTIFY) {
+            self.transmits.push_back(record.into());
+        }
+        if self.unconfirmed.take().is_none()
+            && let Phase::Connecting(mut endpoint)
+            | Phase::Unverified(mut endpoint)
+            | Phase::Connected(mut endpoint) = phase
             && alert
             && endpoint.close(now).is_ok()
         {
@@ -608,7 +601,7 @@ impl Dtls {
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         let mut datagrams = VecDeque::new();
         self.flight.handle_timeout(now, &mut datagrams);
-        self.retransmit(now, datagrams);
+        self.retransmit(datagrams);
         if self
             .handshake_deadline
             .is_some_and(|handshake_deadline| now >= handshake_deadline)

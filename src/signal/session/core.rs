@@ -154,6 +154,8 @@ impl Core {
         if is_webkit(client) && !self.config.has_safari_standby_candidate {
             self.quirks.standby_candidate = None;
         }
+        // Agents run near their nodes, and would only gain libwebrtc's log line about each rejected section.
+        self.quirks.needs_short_descriptions &= !self.claims.kind.eq_ignore_ascii_case("agent");
         self.resumes_on_close = resumes_on_close(client);
     }
 

@@ -2,39 +2,34 @@
 //! Go SDK does, or the node takes it to save a round trip. It then also uses False Start (RFC 7918).
 //!
 //! A DTLS server retransmits its last flight only when it receives our flight with new record
-//! numbers (RFC 6347 §4.2.4). The
-//! record number of `Finished` is authenticated, so rtc-dtls must re-encode that flight.
+//! numbers (RFC 6347 §4.2.4). The record number of `Finished` is authenticated, so each repetition is encrypted again.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
+use rtc_dtls::cipher_suite::CipherSuite;
 use rtc_dtls::endpoint::Endpoint;
 use rtc_shared::TransportProtocol;
 
 use super::certificate::check_key_size;
-use super::snapshot::sequence_after;
+use super::record::{self, ContentType};
 use super::{
     Dtls, DtlsEvent, DtlsSnapshot, Fingerprint, HANDSHAKE_TIMEOUT, PEER, Phase, WRONG_FINGERPRINT,
     endpoint_for,
 };
 use crate::contain::contain;
 
-/// Maximum number of times that rtc-dtls re-encodes a handshake flight for retransmission. Later
-/// retransmissions reuse the stored datagrams.
-const REBUILDS_MAX: u32 = 7;
-/// The record numbers for data before the peer's Finished. The handshake keeps the lower ones. A repeated
-/// Finished must stay within the peer's replay window of 64 records (RFC 6347 §4.1.2.6).
-pub(super) const UNCONFIRMED_RECORDS: Range<u64> = 16..60;
 const FAILED: &str = "the DTLS handshake failed";
 
-/// Retransmission state for the DTLS client role.
-#[derive(Default)]
-pub(super) struct Active {
-    /// Number of times that rtc-dtls has re-encoded the current handshake flight for
-    /// retransmission.
-    rebuilds: u32,
+/// The session from the node's Finished until the peer's.
+///
+/// rtc-dtls sends no data during its handshake. So this encrypts all records of that time, with one counter.
+pub(super) struct Unconfirmed {
+    session: DtlsSnapshot,
+    cipher: Box<dyn CipherSuite>,
+    /// The node's Finished message in plaintext.
+    finished: Vec<u8>,
 }
 
 impl Dtls {
@@ -51,44 +46,65 @@ impl Dtls {
             return;
         }
         let sent = drain_transmits(&mut endpoint);
-        self.active = Some(Active::default());
+        self.is_active = true;
         self.phase = Phase::Connecting(Box::new(endpoint));
         self.handshake_deadline = Some(now + HANDSHAKE_TIMEOUT);
         self.flight.begin(now, &sent);
         self.transmits.extend(sent);
     }
 
-    /// Lets the node send with its Finished. rtc-dtls has verified the peer's signature over both randoms
-    /// and its key share by then. So only the holder of the certificate in the SDP can derive the keys.
-    pub(super) fn false_start(&mut self, now: Instant) -> Result<(), &'static str> {
-        let (Phase::Connecting(handshake), true, None) =
-            (&self.phase, self.has_false_start, &self.unconfirmed)
-        else {
+    /// Takes the keys once the flight in `sent` has the node's Finished, and checks the peer's fingerprint.
+    ///
+    /// rtc-dtls has verified the peer's signature over both randoms and its key share by then. So only
+    /// the holder of the certificate in the SDP can derive the keys.
+    pub(super) fn take_keys(&mut self, sent: &[Bytes]) -> Result<(), &'static str> {
+        let mut records = sent.iter().flat_map(|one| record::split(one)).flatten();
+        let finished = records.find(|record| record.epoch > 0);
+        let (Phase::Connecting(handshake), Some(finished)) = (&self.phase, finished) else {
             return Ok(());
         };
-        let session = self.session_of(handshake)?.at(UNCONFIRMED_RECORDS.start);
+        let session = self.session_of(handshake)?;
         if self.fingerprint != Some(session.client()) {
             return Err(WRONG_FINGERPRINT);
         }
-        let endpoint = endpoint_for(now, &self.certificate, &session).or(Err(FAILED))?;
-        self.sequence = session.sequence();
-        self.unconfirmed = Some((endpoint, session));
-        self.events.push_back(DtlsEvent::FalseStart);
+        let cipher = |is_client| session.cipher(self.certificate.provider(), is_client);
+        let plaintext = cipher(false).and_then(|mut peer| peer.decrypt(finished.bytes).ok());
+        self.unconfirmed = Some(Box::new(Unconfirmed {
+            cipher: cipher(true).ok_or(FAILED)?,
+            finished: plaintext.ok_or(FAILED)?.split_off(record::HEADER_LEN),
+            session,
+        }));
+        if self.has_false_start {
+            self.events.push_back(DtlsEvent::FalseStart);
+        }
         Ok(())
     }
 
-    /// Extracts the session from an endpoint that has completed its handshake.
-    pub(super) fn finish_active(&mut self, now: Instant, endpoint: Box<Endpoint>) {
+    /// Whether the node may send before the peer's Finished.
+    pub(super) const fn is_in_false_start(&self) -> bool {
+        self.has_false_start && self.unconfirmed.is_some()
+    }
+
+    /// Encrypts a record before the peer's Finished. Returns `None` at any other time.
+    pub(super) fn seal(&mut self, content: ContentType, payload: &[u8]) -> Option<Vec<u8>> {
+        let cipher = &mut self.unconfirmed.as_mut()?.cipher;
+        self.sequence += 1;
+        record::seal(cipher.as_mut(), content, self.sequence - 1, payload)
+    }
+
+    /// Ends the handshake after the peer's Finished. A new endpoint continues with the next record number.
+    pub(super) fn finish_active(&mut self, now: Instant) {
         self.flight.end();
-        let established = match self.unconfirmed.take() {
-            Some(unconfirmed) => Ok(unconfirmed),
-            None => self
-                .session_of(&endpoint)
-                .map(|session| (endpoint, session)),
-        };
+        let established = self.unconfirmed.take().and_then(|unconfirmed| {
+            let session = unconfirmed.session.at(self.sequence);
+            Some((
+                endpoint_for(now, &self.certificate, &session).ok()?,
+                session,
+            ))
+        });
         match established {
-            Ok((endpoint, session)) => self.establish(now, endpoint, session),
-            Err(reason) => self.fail(reason),
+            Some((endpoint, session)) => self.establish(now, endpoint, session),
+            None => self.fail(FAILED),
         }
         self.retry_early_records(now);
     }
@@ -103,7 +119,7 @@ impl Dtls {
 
     /// Returns whether the node is the DTLS client.
     pub(in crate::peer) const fn is_active(&self) -> bool {
-        self.active.is_some()
+        self.is_active
     }
 
     /// Returns whether a handshake has started, after which the DTLS roles cannot change.
@@ -111,37 +127,23 @@ impl Dtls {
         !matches!(self.phase, Phase::Listening)
     }
 
-    /// Retransmits a flight. In the DTLS client role, rtc-dtls encodes it again.
-    pub(super) fn retransmit(&mut self, now: Instant, datagrams: VecDeque<Bytes>) {
-        if datagrams.is_empty() {
-            return;
-        }
-        let Some(active) = &mut self.active else {
-            self.transmits.extend(datagrams);
-            return;
+    /// Retransmits a flight. In the DTLS client role, its Finished gets a new record number.
+    pub(super) fn retransmit(&mut self, datagrams: VecDeque<Bytes>) {
+        let Some(finished) = self.unconfirmed.as_ref().map(|one| one.finished.clone()) else {
+            return self.transmits.extend(datagrams);
         };
-        let mut flight = Vec::from(datagrams);
-        if let Phase::Connecting(endpoint) = &mut self.phase
-            && active.rebuilds < REBUILDS_MAX
-        {
-            active.rebuilds += 1;
-            // Fire rtc-dtls's 1 ms retransmission timer, so that it re-encodes the flight. Ignore
-            // any error, because it surfaces with the next incoming record.
-            let _ = contain("dtls", || endpoint.handle_timeout(PEER, now));
-            let rebuilt = drain_handshake(endpoint);
-            if !rebuilt.is_empty() {
-                flight = rebuilt;
+        for datagram in datagrams {
+            let mut renewed = Vec::with_capacity(datagram.len());
+            for record in record::split(&datagram).flatten() {
+                if record.epoch == 0 {
+                    renewed.extend(record.bytes);
+                } else {
+                    renewed.extend(self.seal(record.content, &finished).unwrap_or_default());
+                }
             }
+            self.transmits.push_back(renewed.into());
         }
-        self.transmits.extend(flight);
     }
-}
-
-/// Like [`drain_transmits`], but discards a record whose number belongs to the data of a False Start.
-pub(super) fn drain_handshake(endpoint: &mut Endpoint) -> Vec<Bytes> {
-    let mut sent = drain_transmits(endpoint);
-    sent.retain(|datagram| sequence_after(datagram) <= Some(UNCONFIRMED_RECORDS.start));
-    sent
 }
 
 /// Removes and returns the datagrams that rtc-dtls has queued.

@@ -5,7 +5,6 @@
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use aws_lc_rs::digest;
 use rtc_crypto::{RTCCryptoProvider, SignatureScheme};
@@ -237,9 +236,6 @@ impl Certificate {
                 .with_extended_master_secret(ExtendedMasterSecretType::Request)
                 // The name is arbitrary, because WebRTC authenticates by fingerprint.
                 .with_server_name("flotilla".to_owned())
-                // `Flight` decides when to retransmit. With this short interval, rtc-dtls
-                // retransmits whenever its timeout handler is called.
-                .with_flight_interval(Duration::from_millis(1))
                 .build(true, None)
                 .map(Arc::new)
                 .map_err(|error| CertificateError::Unusable(error.to_string()))

@@ -15,7 +15,6 @@ use aws_lc_rs::{constant_time, digest};
 use bytes::Bytes;
 use rtc_crypto::{ActiveKeyExchange, KeyExchangeAlgorithm};
 use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
-use rtc_dtls::record_layer::record_layer_header::RecordLayerHeader;
 
 use super::certificate::{INVALID_CERTIFICATE, check_key_size, public_key};
 use super::message::{self, ClientHello, parse_vector, take_u16, take_vector, vector};
@@ -232,10 +231,9 @@ impl Passive {
             .or(Err("the client's DTLS Finished message is wrong"))?;
 
         let finished = self.append_finished(secret, "server finished", SERVER_FINISHED_SEQUENCE)?;
-        let plaintext = record::write(ContentType::Handshake, record::FIRST_ENCRYPTED, &finished);
-        let header = RecordLayerHeader::unmarshal(&mut &plaintext[..]).or(Err(INTERNAL))?;
+        let sealed = record::seal(keys.cipher.as_mut(), ContentType::Handshake, 0, &finished);
         let mut datagram = record::write(ContentType::ChangeCipherSpec, 0, &[1]);
-        datagram.extend(keys.cipher.encrypt(&header, &plaintext).or(Err(INTERNAL))?);
+        datagram.extend(sealed.ok_or(INTERNAL)?);
         let session = DtlsSnapshot::accepted(
             secret.try_into().or(Err(INTERNAL))?,
             (self.client_random, self.server_random),

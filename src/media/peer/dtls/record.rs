@@ -4,6 +4,9 @@
 use std::collections::VecDeque;
 
 use super::message::{self, HEADER_LEN as HANDSHAKE_HEADER_LEN};
+use rtc_dtls::cipher_suite::CipherSuite;
+use rtc_dtls::record_layer::record_layer_header::RecordLayerHeader;
+
 use crate::discard::Discard;
 
 /// Length of a DTLS record header in bytes.
@@ -114,6 +117,18 @@ pub(super) fn write(content: ContentType, number: u64, payload: &[u8]) -> Vec<u8
     record.extend_from_slice(&(payload.len() as u16).to_be_bytes());
     record.extend_from_slice(payload);
     record
+}
+
+/// Encodes and encrypts a record with the number `sequence` in epoch 1.
+pub(super) fn seal(
+    cipher: &mut dyn CipherSuite,
+    content: ContentType,
+    sequence: u64,
+    payload: &[u8],
+) -> Option<Vec<u8>> {
+    let plaintext = write(content, FIRST_ENCRYPTED + sequence, payload);
+    let header = RecordLayerHeader::unmarshal(&mut &plaintext[..]).ok()?;
+    cipher.encrypt(&header, &plaintext).ok()
 }
 
 /// Returns whether the first record of a datagram has epoch 0.

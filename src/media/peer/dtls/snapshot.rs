@@ -4,8 +4,12 @@
 //! its sequence number cannot be set. This module therefore decodes the state into an identical
 //! struct and keeps only the needed fields. A test checks that both structs match.
 
+use std::sync::Arc;
+
 use minicbor::{Decode, Encode};
 use rkyv::rancor;
+use rtc_crypto::RTCCryptoProvider;
+use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
 use zeroize::Zeroize;
 
 use super::Fingerprint;
@@ -157,6 +161,26 @@ impl DtlsSnapshot {
         let mut bytes = rkyv::util::AlignedVec::new();
         rkyv::api::high::to_bytes_in::<_, rancor::Error>(&state, &mut bytes).ok()?;
         Some(bytes)
+    }
+
+    /// Returns the record cipher of the DTLS client or of the DTLS server.
+    pub(super) fn cipher(
+        &self,
+        provider: Arc<dyn RTCCryptoProvider>,
+        is_client: bool,
+    ) -> Option<Box<dyn CipherSuite>> {
+        let mut cipher = cipher_suite_for_id(self.cipher_suite.into()).ok()?;
+        let secret = &self.master_secret;
+        cipher
+            .init(
+                provider,
+                secret,
+                &self.client_random,
+                &self.server_random,
+                is_client,
+            )
+            .ok()?;
+        Some(cipher)
     }
 
     /// Returns whether the node is the DTLS client.

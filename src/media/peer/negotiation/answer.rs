@@ -183,6 +183,7 @@ impl Negotiation {
         local: &Local<'_>,
         rng: &mut impl Rng,
     ) -> LocalDescription {
+        let is_first = self.version == 0 && !self.awaiting_resume;
         self.apply_offer(now, offer.description);
         self.remote = Some(offer.remote);
         self.bind(now);
@@ -195,7 +196,7 @@ impl Negotiation {
         if self.quirks.needs_dependency_descriptor {
             self.add_dependency_descriptor();
         }
-        if self.quirks.needs_short_descriptions && self.version == 0 {
+        if self.quirks.needs_short_descriptions && is_first {
             self.reject_spare_video();
         }
         self.version += 1;

@@ -40,7 +40,7 @@ fn node_sends_with_its_finished_but_exports_only_after_the_peers() {
     let profile = state.expect("connected").srtp_protection_profile();
     assert_eq!(profile, SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm);
     let snapshot = net.server.export().expect("connected");
-    assert_eq!(snapshot.sequence(), UNCONFIRMED_RECORDS.start + 1);
+    assert_eq!(snapshot.sequence(), 2);
     net.server = Dtls::import(net.now, certificate(), &snapshot, 0).expect("imports");
     net.server.send(net.now, b"later").expect("connected");
     net.settle();
@@ -82,15 +82,18 @@ fn wrong_signature_gets_no_keys() {
 }
 
 #[test]
-fn lost_finished_is_repaired_after_any_amount_of_early_data() {
+fn lost_finished_is_repaired_after_a_long_outage_with_much_early_data() {
     let mut net = start(0.0, 1);
     net.run_to_false_start();
-    let sent = (0..500).filter_map(|_| net.server.send(net.now, b"early").ok());
-    assert_eq!(sent.count(), UNCONFIRMED_RECORDS.count());
-    while !net.client.connected {
+    let end = net.now + Duration::from_secs(15);
+    while net.now < end {
+        for _ in 0..100 {
+            net.server.send(net.now, b"early").expect("has keys");
+        }
         assert!(net.step());
+        net.wire.retain(|(_, to_node, _)| !to_node);
     }
-    net.wire.retain(|(_, to_node, _)| !to_node);
+    assert!(net.client.connected && !net.server.is_connected());
     net.client.send(net.now, b"before its Finished");
     net.connect().expect("connects");
     let is_data = |event: &DtlsEvent| matches!(event, DtlsEvent::Data(_));
