@@ -79,7 +79,6 @@ impl Client {
             .with_extended_master_secret(ExtendedMasterSecretType::Require)
             .with_server_name("server".to_owned())
             .with_mtu(mtu)
-            .with_maximum_retransmit_number(100)
             .with_client_auth(ClientAuthType::RequireAnyClientCert)
             .build(is_active, None)
             .expect("builds");

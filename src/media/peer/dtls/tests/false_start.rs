@@ -91,7 +91,11 @@ fn lost_finished_is_repaired_after_a_long_outage_with_much_early_data() {
             net.server.send(net.now, b"early").expect("has keys");
         }
         assert!(net.step());
-        net.wire.retain(|(_, to_node, _)| !to_node);
+        // The test's peer repeats its Finished only seven times, so it gets no further request.
+        let is_connected = net.client.connected;
+        net.wire.retain(|(_, to_node, datagram)| {
+            !to_node && !(is_connected && record::starts_in_plaintext(datagram))
+        });
     }
     assert!(net.client.connected && !net.server.is_connected());
     net.client.send(net.now, b"before its Finished");
