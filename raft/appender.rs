@@ -16,8 +16,8 @@ use openraft::impls::ProgressResponder;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::forward::{AppendOutcome, QueuedBatch};
 use crate::group::Core;
+use crate::leader_stream::{AppendOutcome, QueuedBatch};
 use crate::network::sleep_until;
 use crate::proposer::{BATCH_BYTES, BATCH_COMMANDS_MAX};
 use crate::stop::stopped;

@@ -22,8 +22,8 @@ use tokio::time::Instant;
 
 use crate::clock::Clock;
 use crate::error::ProposeError;
-use crate::forward::{AppendOutcome, Forwarder, QueuedBatch, enqueue};
 use crate::interval::aligned_interval;
+use crate::leader_stream::{AppendOutcome, Forwarder, QueuedBatch, enqueue};
 use crate::machine::Raft;
 use crate::network::Network;
 use crate::pending::{EncodedCommand, Pending};

@@ -19,10 +19,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::envelope;
-use crate::forward::{AppendOutcome, enqueue};
 use crate::group::{Core, Group};
 use crate::groups::Groups;
 use crate::interval::next_aligned_tick;
+use crate::leader_stream::{AppendOutcome, enqueue};
 use crate::machine::Raft;
 use crate::network::sleep_until;
 use crate::proposer::{BATCH_BYTES, BATCH_COMMANDS_MAX, COMMAND_MAX};

@@ -1,7 +1,7 @@
 //! Chooses the node that serves a client, whichever node its load balancer has picked.
 //!
 //! A small room stays on one node, which saves the relays. Nodes with the same state make the same
-//! choice, so clients that arrive together need no agreement. `node/api/forward.rs` passes the
+//! choice, so clients that arrive together need no agreement. `node/api/forwarder.rs` passes the
 //! client's connection on. See `docs/adr/2026-12-30-colocation.md`.
 
 use std::cmp::Reverse;

@@ -39,7 +39,7 @@ mod agent;
 mod body;
 mod deflate;
 mod demo;
-mod forward;
+mod forwarder;
 pub mod health;
 mod holders;
 mod inflate;
@@ -56,7 +56,7 @@ pub mod webhooks;
 mod whip;
 
 pub use body::{Bodies, discard};
-pub use forward::Forwarding;
+pub use forwarder::Forwarding;
 pub use metrics::router as metrics_router;
 pub use rtc::RequestLimit;
 pub use serve::{Io, serve, serve_one};

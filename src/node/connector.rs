@@ -24,9 +24,9 @@ use tower_service::Service;
 
 use crate::tls;
 
-mod proxy;
+mod http_proxy;
 
-pub(crate) use proxy::Proxies;
+pub(crate) use http_proxy::Proxies;
 
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for DNS, TCP, the proxy's tunnel and TLS together.

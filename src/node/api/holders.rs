@@ -19,7 +19,7 @@ use flotilla_signal::api::{ApiError, Call, Code, Format, Query, Scope, egress, i
 use flotilla_signal::connect::Connect;
 use futures_util::future::join_all;
 
-use super::forward::{ExtraTime, Forwarded};
+use super::forwarder::{ExtraTime, Forwarded};
 use super::placement::DECLINED;
 use super::twirp::unavailable;
 use super::{Shared, header_text, rtc, text};

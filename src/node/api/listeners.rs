@@ -32,7 +32,7 @@ use crate::shard::turn::{TurnServer, TurnStep};
 use crate::shard::{ShardCommand, ShardHandle};
 use crate::telemetry::Metrics;
 
-mod proxy;
+mod proxy_protocol;
 pub mod tls;
 pub mod turn_udp;
 
@@ -121,7 +121,8 @@ impl Acceptor {
         let deadline = Instant::now() + self.request_timeout;
         let source = stream.activity().client.ip();
         if services.proxies.iter().any(|net| net.contains(source))
-            && let Some(client) = timeout_at(deadline, proxy::read_header(&mut stream)).await??
+            && let Some(client) =
+                timeout_at(deadline, proxy_protocol::read_header(&mut stream)).await??
         {
             stream
                 .set_client_address(client)

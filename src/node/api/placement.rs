@@ -17,7 +17,7 @@ use flotilla_signal::connect::{Connect, Endpoint};
 use flotilla_signal::quirks::waits_long_for_resume;
 use tracing::{debug, info};
 
-use super::forward::{Forwarded, Reattachable};
+use super::forwarder::{Forwarded, Reattachable};
 use super::{Shared, rtc, text};
 use crate::clock::wait_until;
 use crate::session::Sessions;

@@ -21,7 +21,7 @@ use flotilla_signal::connect::{Connect, Endpoint, HttpError, connect};
 use flotilla_signal::quirks::{apply_user_agent, ignores_close_frame};
 use flotilla_signal::session::{Resuming, resume_refusal, resume_removal};
 
-use super::forward::Forwarded;
+use super::forwarder::Forwarded;
 use super::inflate::Compression;
 use super::{Shared, target, text};
 use crate::budget::{WriteBudget, WriteRate};

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tonic::codegen::Service as _;
 
 use super::deflate::{Deflated, Negotiated};
-use super::forward::Forwarded;
+use super::forwarder::Forwarded;
 use super::inflate::{Compression, Inflated};
 use super::target::{LenientHead, normalize};
 

@@ -29,7 +29,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
-use super::forward::Forwarded;
+use super::forwarder::Forwarded;
 use super::holders::Route;
 use super::{Shared, bearer, header_text};
 use crate::audience::service::ViewerList;

@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use tower_http::cors::CorsLayer;
 
 use super::body::BodyError;
-use super::forward::Forwarded;
+use super::forwarder::Forwarded;
 use super::holders::{CallKind, EXPECTS, ROOM};
 use super::{Shared, bearer, discard, header_text, rtc, text};
 use crate::executor::Durability;
