@@ -7,12 +7,14 @@
 mod latency;
 mod load_balancer;
 
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use tokio::net::{TcpListener, UdpSocket};
@@ -33,6 +35,8 @@ const RESTART_AFTER: Duration = Duration::from_secs(5);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between SIGTERM and SIGKILL when the demo stops a node.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The distance from LiveKit's port 7880 to the usual admin port, 7891.
+const ADMIN_OFFSET: u16 = 11;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args)]
@@ -228,16 +232,33 @@ fn restart_if_exited(member: &mut Member, announced: bool) -> anyhow::Result<()>
 }
 
 fn start(member: &Member) -> anyhow::Result<Child> {
-    own_binary()?
+    let mut child = own_binary()?
         .args(["start", "--config"])
         .arg(&member.config)
         .stdin(Stdio::null())
+        .stderr(Stdio::piped())
         .kill_on_drop(true)
         // A separate process group prevents Ctrl-C from sending SIGINT to the nodes. The supervisor
         // stops them with SIGTERM.
         .process_group(0)
         .spawn()
-        .with_context(|| format!("starting node {}", member.number))
+        .with_context(|| format!("starting node {}", member.number))?;
+    let log = child
+        .stderr
+        .take()
+        .context("a node's log")?
+        .into_owned_fd()?;
+    let number = member.number;
+    // A thread copies a node's last lines even while the supervisor reports its exit.
+    std::thread::spawn(move || {
+        for line in BufReader::new(File::from(log))
+            .lines()
+            .map_while(Result::ok)
+        {
+            let _ = writeln!(std::io::stderr(), "node {number}: {line}");
+        }
+    });
+    Ok(child)
 }
 
 fn own_binary() -> anyhow::Result<Command> {
@@ -321,20 +342,26 @@ struct Ports {
 
 impl Ports {
     fn choose(args: &DemoArgs) -> anyhow::Result<Self> {
+        const NO_PORTS: &str = "no free ports above --port: choose a lower one";
         let shared = args.port;
         let nodes = args.nodes();
         let delayed = if args.has_regions() { nodes } else { 0 };
         std::net::TcpListener::bind(("127.0.0.1", shared)).with_context(|| {
             format!("port {shared} is in use: stop what listens there, or give another --port")
         })?;
+        // With the default `--port`, `flotilla admin` and `flotilla doctor` then find node 1 without an address.
+        let candidates = shared.saturating_add(ADMIN_OFFSET)..=u16::MAX;
+        let admin: Vec<_> = candidates
+            .filter(|port| is_tcp_free(*port))
+            .take(nodes.into())
+            .collect();
+        ensure!(admin.len() == usize::from(nodes), NO_PORTS);
         let mut next = shared;
         let mut take = |count: u16, is_free: fn(u16) -> bool| {
             let mut taken = Vec::new();
             while taken.len() < usize::from(count) {
-                next = next
-                    .checked_add(1)
-                    .context("no free ports above --port: choose a lower one")?;
-                if is_free(next) {
+                next = next.checked_add(1).context(NO_PORTS)?;
+                if is_free(next) && !admin.contains(&next) {
                     taken.push(next);
                 }
             }
@@ -344,7 +371,7 @@ impl Ports {
             frontend: take(nodes, is_tcp_free)?,
             http: take(nodes, is_tcp_free)?,
             cluster: take(nodes, is_tcp_free)?,
-            admin: take(nodes, is_tcp_free)?,
+            admin: admin.clone(),
             udp: take(nodes, is_udp_free)?,
             ice_tcp: take(nodes, |port| {
                 std::net::TcpListener::bind(("0.0.0.0", port)).is_ok()

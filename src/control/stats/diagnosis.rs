@@ -99,6 +99,14 @@ impl Diagnosis {
             && self.now.0 < latest.end.0 + IN_USE_MS
     }
 
+    /// Like [`Self::is_in_use`], if the nodes in `unreachable` have not answered. A relay's last good
+    /// sample says nothing once one of its ends is gone.
+    #[must_use]
+    pub fn is_current(&self, ends: &Ends, latest: &Interval, unreachable: &[NodeId]) -> bool {
+        let has_lost_end = matches!(ends, Ends::Relay(from, to) if unreachable.contains(from) || unreachable.contains(to));
+        self.is_in_use(latest) && (latest.symptom.is_some() || !has_lost_end)
+    }
+
     fn find_problems(&self) -> Vec<Problem> {
         let mut ranked = Vec::new();
         for (hop, (_, HopHistory { series, .. })) in self.hops.iter().enumerate() {

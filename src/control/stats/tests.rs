@@ -297,3 +297,20 @@ fn clients_cannot_grow_the_history_with_tracks_or_joins() {
         SESSIONS_MAX
     );
 }
+
+#[test]
+fn good_relay_is_not_current_once_one_of_its_nodes_is_gone() {
+    let mut call = Call::new();
+    call.join(2, "ben");
+    call.run(2, None);
+    let diagnosis = call.diagnose("ben");
+    let current = |unreachable: &[NodeId]| {
+        let hops = diagnosis.hops.iter().filter(|(ends, history)| {
+            let latest = history.series.last().expect("has a sample");
+            diagnosis.is_current(ends, latest, unreachable)
+        });
+        hops.count()
+    };
+    assert_eq!(current(&[]), 4);
+    assert_eq!(current(&[NodeId(2)]), 2);
+}

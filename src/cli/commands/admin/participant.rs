@@ -185,7 +185,7 @@ fn layer(track: &proto::TrackStats) -> String {
         LayerReason::Waiting => "waiting for media",
         LayerReason::Disabled => "disabled by the subscriber",
         LayerReason::Muted => "muted",
-        LayerReason::Unspecified => "?",
+        LayerReason::Unspecified => "reason unknown",
     };
     format!(
         "{}: {reason}",

@@ -45,8 +45,14 @@ pub(super) fn sanitize(text: &str) -> String {
     shown
 }
 
+/// Shows a value that the queried node may not know.
 fn or_unknown<T: ToString>(value: Option<T>) -> String {
-    value.map_or_else(|| "?".to_owned(), |value| value.to_string())
+    value.map_or_else(|| "unknown".to_owned(), |value| value.to_string())
+}
+
+/// Shows a value that may not exist.
+fn or_none<T: ToString>(value: Option<T>) -> String {
+    value.map_or_else(|| "none".to_owned(), |value| value.to_string())
 }
 
 fn yes(value: bool) -> String {
@@ -76,7 +82,7 @@ fn pressure(node: &proto::Node) -> String {
 
 pub(super) fn status(view: &StatusView) -> String {
     let group = view.group();
-    let index = |id: Option<proto::LogId>| or_unknown(id.map(|id| id.index));
+    let index = |id: Option<proto::LogId>| or_none(id.map(|id| id.index));
     let position = view.status.position.unwrap_or_default();
     let voters = group.members.iter().filter(|member| member.voter).count();
     let summary = match view.status.problems.join("; ") {
@@ -93,13 +99,13 @@ pub(super) fn status(view: &StatusView) -> String {
     line("group", &sanitize(&group.group));
     let own = name(group.role().as_str_name(), "GROUP_ROLE_");
     line("queried", &format!("node {} ({own})", position.node));
-    let leader = or_unknown(group.leader);
+    let leader = or_none(group.leader);
     line("leader", &format!("{leader}, term {}", group.term));
     line(
         "log",
         &format!(
             "last {}, committed {}, applied {}, snapshot {}, purged {}",
-            or_unknown(group.last_log_index),
+            or_none(group.last_log_index),
             index(group.committed),
             index(group.applied),
             index(group.snapshot),
@@ -130,9 +136,12 @@ pub(super) fn status(view: &StatusView) -> String {
                 member.node.to_string(),
                 if leads { "leader" } else { role(member) }.to_owned(),
                 member.address.clone(),
-                index(member.matched),
+                or_unknown(member.matched.map(|id| id.index)),
                 or_unknown(member.lag),
-                or_unknown(member.silent_ms.map(|ms| format!("{ms} ms ago"))),
+                match member.silent_ms {
+                    None if leads => String::new(),
+                    silent => or_unknown(silent.map(|ms| format!("{ms} ms ago"))),
+                },
                 or_unknown(node.map(|node| name(node.state().as_str_name(), "NODE_STATE_"))),
                 node.map(pressure).unwrap_or_default(),
                 or_unknown(node.map(|node| node.version.clone())),
@@ -418,6 +427,14 @@ pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
     for region in &response.regions {
         let is_silent = own.is_some_and(|own| own.silent.contains(&region.name));
         let round_trip = own.and_then(|own| own.round_trips_ms.get(&region.name));
+        // A region has no round trip and no lag towards itself.
+        let of_other = |value: Option<String>| {
+            if region.own {
+                value.unwrap_or_default()
+            } else {
+                or_unknown(value)
+            }
+        };
         let nodes: Vec<_> = region.nodes.iter().map(ToString::to_string).collect();
         let cells = vec![
             format!("{}{}", region.name, if region.own { " (here)" } else { "" }),
@@ -435,9 +452,9 @@ pub(super) fn regions(response: &proto::ListRegionsResponse) -> String {
                 proto::BackupState::Unspecified => String::new(),
                 state => name(state.as_str_name(), "BACKUP_STATE_"),
             },
-            or_unknown(round_trip.map(|time| format!("{time} ms"))),
-            or_unknown(region.import_lag),
-            or_unknown(region.export_lag),
+            of_other(round_trip.map(|time| format!("{time} ms"))),
+            of_other(region.import_lag.map(|lag| lag.to_string())),
+            of_other(region.export_lag.map(|lag| lag.to_string())),
             region.silent.join(" "),
             region.url.clone(),
         ];

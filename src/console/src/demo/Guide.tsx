@@ -1,5 +1,7 @@
 // The top of the page. It says what has happened, and offers the next step as one button.
 
+import { ConnectionState, type Room } from 'livekit-client';
+
 import { duration, FREEZE_MS, nodeLabel, type FailoverRow, type NodeInfo } from '../parts/model';
 import { homeOf } from './cluster';
 import type { Failover } from './failover';
@@ -55,7 +57,7 @@ function stepOf(demo: Demo): Step {
   const playing = frames.identities();
   const isWaiting = others.some((other) => other.isCameraEnabled && !playing.includes(other.identity));
   if (demo.isConnecting || (isWaiting && playing.length === 0)) {
-    const text = 'Each participant opens its own LiveKit connection.';
+    const text = demo.isSlow ? whySlow(room) : 'Each participant opens its own LiveKit connection.';
     return { index: 0, title: 'The call is starting', text, button: { label: 'Connecting…' } };
   }
   if (others.length === 0) {
@@ -73,6 +75,16 @@ function stepOf(demo: Demo): Step {
     // A freeze can be measured only after a first frame.
     button: button && isWaiting ? { ...button, run: undefined } : button,
   };
+}
+
+/** Names the likely cause of a start that takes long. */
+function whySlow({ state, localParticipant }: Room): string {
+  if (state === ConnectionState.Connected) {
+    return 'You are connected, but the videos are slow to start. This window encodes and decodes all of them, so close other busy programs.';
+  }
+  // The join response brings the sid.
+  if (!localParticipant.sid) return 'The node has not answered yet. It may be starting, or waiting for a Raft leader.';
+  return 'The node has answered, but no media path works yet. Browsers need a network interface besides loopback, and a VPN or firewall can block UDP.';
 }
 
 function startStep({ view, join }: Demo): Step {

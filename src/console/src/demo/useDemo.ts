@@ -23,6 +23,9 @@ const EVENTS_MAX = 200;
 /** Time for which a killed node counts as down in any case. `flotilla demo` restarts it after 5 s. */
 const DOWN_MS = 5_000;
 
+/** Time after which the page explains why a call is still starting. */
+const SLOW_MS = 4_000;
+
 const frames = new FrameLog();
 
 export function useDemo(initial: Settings) {
@@ -104,6 +107,8 @@ export function useDemo(initial: Settings) {
     relays: relays.filter(({ from, to }) => isUp(from) && isUp(to)),
     room: call?.room ?? null,
     isConnecting,
+    /** Whether the call began so long ago that its start should have ended. */
+    isSlow: call !== null && now > call.startedAt + SLOW_MS,
     failover: call && failover,
     /** One node may be down at a time, because three nodes have no quorum without two. */
     mayKill: view?.mode === 'demo' && !isMeasuring && nodes.every(({ id }) => isUp(id)),
