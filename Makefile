@@ -79,6 +79,11 @@ bench: need-root+rust+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup page
 package: $(if $(PLATFORM),build-cross,build-release) ## build a release archive and a Debian package (PLATFORM=aarch64-unknown-linux-musl)
 	tests/package.sh $(TARGET) $(PLATFORM)
 
+release: need-root+rust+node+python+go setup-long build ## build the package once, and run all release checks on it; hours (MINUTES=60, ONLY=pattern); needs root
+	tests/setup.sh release
+	PATH=$(abspath $(VENV))/cargo-deny/bin:$$PATH LIVEKIT_SERVER=$(abspath $(LIVEKIT)) \
+		tests/release.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only '$(value ONLY)')
+
 help-all: ## list all targets
 	@$(call LIST)
 
@@ -146,7 +151,7 @@ interop-long-alone: setup-long build
 	LIVEKIT_SERVER=$(LIVEKIT) $(PYTEST) -v -m 'long and alone' tests/interop/python
 
 livekit-suite: need-root livekit-suite-build setup build ## run the 50 integration tests of LiveKit's server (ONLY=pattern)
-	tests/livekit/run.sh $(TARGET)/livekit-suite $(TARGET)/debug/flotilla artifacts/livekit-suite '$(ONLY)'
+	tests/livekit/run.sh $(TARGET)/livekit-suite $(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) artifacts/livekit-suite '$(ONLY)'
 
 differential: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) build ## compare with LiveKit's server (SHORT=1, ONLY=pattern, PLANT=1)
 	tests/setup.sh python

@@ -12,7 +12,8 @@ COPY . .
 COPY --from=page /source/src/console/dist src/console/dist
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
     cargo build --locked --release --package flotilla-cli --bin flotilla \
-    && strip --strip-all -o /flotilla target/release/flotilla
+    && strip --strip-all -o /flotilla target/release/flotilla \
+    && cargo fetch --locked && tests/licenses.sh >/THIRD-PARTY-LICENSES
 
 FROM debian:bookworm-slim
 # Webhooks over HTTPS need the CA certificates. Health checks and scripts for LiveKit's image expect BusyBox.
@@ -25,6 +26,7 @@ RUN apt-get update \
     && useradd --uid 10001 --user-group --no-create-home --shell /usr/sbin/nologin flotilla \
     && install --directory --mode 1777 /var/lib/flotilla
 COPY --from=program /flotilla /usr/bin/flotilla
+COPY --from=program /THIRD-PARTY-LICENSES /usr/share/doc/flotilla/THIRD-PARTY-LICENSES
 # As LiveKit's, this image starts as root in `/`. A node reads its files, opens its ports, and changes to this user.
 ENV FLOTILLA_UID=10001 FLOTILLA_HOME=/var/lib/flotilla
 VOLUME /var/lib/flotilla

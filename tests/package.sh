@@ -24,10 +24,11 @@ for program in flotilla flotilla-load; do
   fi
 done
 cp LICENSE README.md "$folder"
+tests/licenses.sh "$platform" >"$folder/THIRD-PARTY-LICENSES"
 if [[ $(tar --version) == *GNU* ]]; then owner=(--owner=0 --group=0); else owner=(--uid 0 --gid 0); fi
 tar -cJf "$target/package/$name.tar.xz" "${owner[@]}" -C "$target/package" "$name"
 
 du -h "$target/package/$name.tar.xz" "$folder"/flotilla*
 if [[ $system == linux && $(uname -s) == Linux ]] && command -v dpkg-deb >/dev/null; then
-  deploy/debian/build.sh "$folder/flotilla" "$target/package" "$folder/flotilla-load"
+  deploy/debian/build.sh "$folder/flotilla" "$target/package" "$folder/flotilla-load" "$folder/THIRD-PARTY-LICENSES"
 fi

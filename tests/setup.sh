@@ -7,6 +7,7 @@
 #   setup.sh long     additional Debian packages, OkHttp, an S3 server and applications for `make test-long`; needs root and micromamba
 #   setup.sh deploy   Debian packages and the Python SDK for `make deploy-check`; needs root if one is missing
 #   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
+#   setup.sh release  cargo-deny for `make release`; needs micromamba
 set -euo pipefail
 cd "$(dirname "$0")/.."
 venv=tests/interop/.venv
@@ -93,16 +94,16 @@ install_okhttp() {
   echo "${artifacts[*]}" >"$venv/okhttp/installed"
 }
 
-install_s3_server() {
-  local version=4.18
-  compgen -G "$venv/seaweedfs/conda-meta/seaweedfs-$version-*" >/dev/null && return
+# Installs a package of conda-forge, by its name and version, into a folder of its own.
+install_from_conda_forge() {
+  compgen -G "$venv/$1/conda-meta/$1-$2-*" >/dev/null && return
   if ! command -v micromamba >/dev/null; then
-    echo "error: micromamba is required to install SeaweedFS from conda-forge" >&2
+    echo "error: micromamba is required to install $1 from conda-forge" >&2
     exit 1
   fi
-  echo "installing seaweedfs $version from conda-forge into $venv/seaweedfs"
-  rm -rf "$venv/seaweedfs"
-  micromamba create --yes --quiet --prefix "$PWD/$venv/seaweedfs" --override-channels --channel conda-forge "seaweedfs=$version"
+  echo "installing $1 $2 from conda-forge into $venv/$1"
+  rm -rf "${venv:?}/$1"
+  micromamba create --yes --quiet --prefix "$PWD/$venv/$1" --override-channels --channel conda-forge "$1=$2"
 }
 
 # Each application has its own environment, so that it cannot change the versions that other tests use.
@@ -118,7 +119,7 @@ install_applications() {
   npm_install "$js/element-call"
 }
 
-for part in "${@:?name python, sdks, system, long, deploy or bench}"; do
+for part in "${@:?name python, sdks, system, long, deploy, bench or release}"; do
   case $part in
   python) install_python_sdk ;;
   sdks)
@@ -136,7 +137,7 @@ for part in "${@:?name python, sdks, system, long, deploy or bench}"; do
       javac:default-jdk-headless mvn:maven ffmpeg:ffmpeg
     install_python_sdk
     install_okhttp
-    install_s3_server
+    install_from_conda_forge seaweedfs 4.18
     install_applications
     ;;
   deploy)
@@ -145,6 +146,7 @@ for part in "${@:?name python, sdks, system, long, deploy or bench}"; do
     install_python_sdk
     ;;
   bench) install_packages etcd:etcd-server ethtool:ethtool haproxy:haproxy redis-server:redis-server ;;
+  release) install_from_conda_forge cargo-deny 0.19.0 ;;
   *) echo "error: unknown part: $part" >&2 && exit 2 ;;
   esac
 done

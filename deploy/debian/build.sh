@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Builds a Debian package from a `flotilla` binary for amd64 or arm64, and prints the package's path.
 #
-#   deploy/debian/build.sh BINARY FOLDER [LOAD_GENERATOR]
+#   deploy/debian/build.sh BINARY FOLDER [LOAD_GENERATOR [THIRD_PARTY_LICENSES]]
 set -euo pipefail
 umask 022
 binary=$(realpath "${1:?name the binary}")
 folder=$(realpath "${2:?name the output folder}")
 generator=${3:+$(realpath "$3")}
+licenses=${4:+$(realpath "$4")}
 cd "$(dirname "$0")"
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
@@ -18,6 +19,7 @@ install -D -m 644 -t "$root/etc/flotilla" flotilla.yaml
 install -D -m 644 -t "$root/lib/systemd/system" flotilla.service
 install -D -m 644 sysctl.conf "$root/usr/lib/sysctl.d/10-flotilla.conf"
 install -D -m 644 ../../LICENSE "$root/usr/share/doc/flotilla/copyright"
+if [[ $licenses ]]; then install -m 644 "$licenses" "$root/usr/share/doc/flotilla/THIRD-PARTY-LICENSES"; fi
 install -D -m 644 -t "$root/usr/share/doc/flotilla/examples" ../balancers/*
 install -D -t "$root/DEBIAN" postinst prerm postrm
 case $(LC_ALL=C readelf --file-header "$binary") in
