@@ -1,4 +1,4 @@
-"""Runs the shell blocks of the tutorial, the deployment guide and the README, unchanged, on test machines."""
+"""Runs the shell blocks of the tutorial and the deployment guide, unchanged, on test machines."""
 
 import json
 import re
@@ -21,7 +21,7 @@ def machines(tmp_path):
 
 @pytest.mark.alone("uses a browser")
 def test_tutorial_leads_from_the_binary_to_a_call_between_a_browser_and_python(machines):
-    start, install, write_page, echo, call_api = code_blocks((ROOT / "docs/getting-started.md").read_text())
+    start, install, write_page, echo, call_api, doctor = code_blocks((ROOT / "docs/getting-started.md").read_text())
     # The machines reach no registry, so links to the same SDK versions replace the installation.
     dependencies = json.loads((JS / "package.json").read_text())["dependencies"]
     assert {f"livekit=={version('livekit')}", f"livekit-client@{dependencies['livekit-client']}"} <= set(install.split())
@@ -42,6 +42,8 @@ def test_tutorial_leads_from_the_binary_to_a_call_between_a_browser_and_python(m
     assert browser.stdout.readline() == "playing\n"
     participants = json.loads(machines.run("n1", call_api))["participants"]
     assert {one["identity"]: len(one["tracks"]) for one in participants} == {"anna": 2, "echo": 2}
+    assert "Flotilla" in machines.run("n1", "curl -sSf http://127.0.0.1:7891/")
+    assert re.search(r"^ok +udp ", machines.run("n1", doctor), re.MULTILINE)
     browser.send_signal(signal.SIGINT)
     browser.wait(20)
 
@@ -54,10 +56,10 @@ def test_guide_leads_from_the_package_to_a_call_over_tls(machines):
 
 
 @pytest.mark.alone("joins under the default load limits")
-def test_readme_leads_from_the_binary_to_a_call(machines):
+def test_guide_leads_from_the_binary_to_a_call(machines):
     machines.install_binary()
 
-    status = machines.follow("README.md", "Three nodes of your own")
+    status = machines.follow("docs/deployment.md", "Three nodes of your own")
 
     assert re.search("^healthy: ", status, re.MULTILINE)
     key = re.search(r"(API\w+): (\S+)", (machines.home("n1") / "flotilla.yaml").read_text())
