@@ -127,6 +127,7 @@ impl Bus {
         let publication = Publication { channel, payload };
         let mesh = &self.0.remote.mesh;
         for node in self.other_nodes() {
+            // As in Redis, a message is not kept for a node that restarts.
             if let Some(boot) = mesh.boot_of(node) {
                 mesh.send_to_boot(
                     node,

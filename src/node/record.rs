@@ -297,6 +297,7 @@ impl Egress {
     async fn run(self) -> Option<()> {
         let runner = &self.node.runner;
         self.node.read().await;
+        // The operation must name this node, so that it stays responsible once the recorder has left.
         self.commit(Change::Node(runner.config.node)).await;
         let plan = runner.decide(|context| {
             Some(Plan::open(
@@ -331,6 +332,8 @@ impl Egress {
                     .is_some()
             {
                 let (chunks, queue) = mpsc::unbounded_channel();
+                // The writer is a task of its own, so it still stores its queued chunks after the recording has
+                // moved.
                 writer = Some(tokio::spawn(
                     output.clone().write_part(queue).in_current_span(),
                 ));
@@ -428,6 +431,8 @@ impl Egress {
         }) {
             match self.node.group().propose(new_request(), command).await {
                 Ok(_) => {}
+                // Other rejections of a join on this node are temporary, so the loop repeats it. Another node gets
+                // only one attempt.
                 Err(ProposeError::Rejected(why))
                     if matches!(why, LimitExceeded(_) | TokenRevoked)
                         || home != self.node.runner.config.node =>

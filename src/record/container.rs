@@ -216,6 +216,7 @@ impl Muxer {
         let is_taken = self.video == Some(frame.codec);
         if is_taken {
             frame.time = frame.time.max(self.video_end);
+            // WebM stores times in milliseconds, so this distance gives each frame its own time.
             self.video_end = frame.time + TICKS_PER_MS;
             self.frames.push(frame);
         }
@@ -232,6 +233,8 @@ impl Muxer {
     pub(crate) fn fill(&mut self, until: i64) {
         while self.format.has_audio && self.audio_end + OPUS_FRAME * 3 / 4 <= until {
             self.filled += 1;
+            // A short gap is usually a loss, which the decoder conceals from the preceding sound. The start of a file
+            // has no such sound.
             let is_concealed = self.filled <= LOST_MAX && self.audio_end > 0;
             self.append_audio(Bytes::from_static(if is_concealed {
                 LOST

@@ -192,6 +192,8 @@ impl JitterBuffer {
                 if let Some(last) = &self.anchor
                     && anchor.time > packet.time + self.ticks(LEAD_MS)
                 {
+                    // A discarded packet must not advance the recording's time, or the stream would stay ahead and
+                    // lose all later packets.
                     anchor.time = last.time;
                     is_kept = false;
                 }
@@ -225,12 +227,16 @@ impl JitterBuffer {
         let end = last.time + last.packet.length;
         let gap = expected - end;
         let mut ideal = next.time.min(last.ideal + step + step / DRIFT_DIVISOR);
+        // If the file is already written beyond the packet's time, the stream continues later in the file instead of
+        // losing sound.
         let mut has_new_offset = expected + self.ticks(TOLERANCE_MS) < moment.written;
         if has_new_offset || ideal + self.ticks(WAIT_MS) < next.time {
             ideal = self.earliest(next, ideal - jump);
             has_new_offset = true;
         } else if next.time - last.packet.time - step > jump.max(gap) {
             let earliest = self.earliest(next, ideal - jump);
+            // After a stall, the following packets have caught up, or are catching up. After a pause of the sender's
+            // clock, they stay as late.
             let is_stall = earliest <= ideal + jump || earliest < next.time - jump;
             if !is_stall {
                 if !moment.is_last && self.complete_until(moment.now).is_some() {

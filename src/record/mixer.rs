@@ -153,6 +153,7 @@ impl Input {
         } else {
             OpusDecoder::decode
         };
+        // A publisher's packet can make `opus-rs` panic, which must not end the recording.
         let decoded = catch_unwind(AssertUnwindSafe(|| {
             decode(&mut decoder, payload, samples, pcm)
         }))
@@ -217,6 +218,8 @@ impl Mixer {
             self.add_pcm(input, input.end, packet.time);
         }
         input.decode(&packet.payload, samples, false, &mut self.pcm)?;
+        // The jitter buffer corrects drift by up to 1 % of a packet. Stretching the packet over that difference
+        // avoids a gap or a cut.
         let is_drift = (packet.time - input.end).abs() <= samples / 50;
         self.add_pcm(
             input,

@@ -188,6 +188,7 @@ impl Recorder {
                 time: to_stream(stream.packets.codec(), ticks(arrived)),
             };
             if let Decoder::Audio(input) = &stream.decoder {
+                // The jitter buffer counts all audio at 48 kHz, and G.711 has a clock of 8 kHz.
                 packet.timestamp = packet.timestamp.wrapping_mul(input.scale());
                 packet.length = input.samples(&packet.payload);
             }
@@ -276,6 +277,8 @@ impl Recorder {
             };
             return streams.filter_map(end).fold(self.now, i64::max);
         }
+        // The mixer conceals a loss only when it gets the next packet. It therefore stays behind by the longest
+        // concealed loss.
         let lookahead = if self.mixer.is_some() {
             CONCEAL_MAX + OPUS_FRAME
         } else {
@@ -292,6 +295,7 @@ impl Recorder {
     /// Mixes the frames that begin before `until`, and returns their end. Returns `None` without a mixer.
     fn mix(&mut self, start: i64, until: i64) -> Option<i64> {
         let mixer = self.mixer.as_mut()?;
+        // A mixer can begin in the middle of a file, and must continue after the audio that was copied.
         mixer.time = mixer.time.max(start).max(self.written);
         while mixer.time < until {
             for stream in self.streams.values_mut() {
@@ -334,6 +338,7 @@ impl Recorder {
                 let is_too_fast = self.video_frames >= video_frames_max;
                 self.discards.late += u64::from(is_too_fast);
                 if is_too_fast {
+                    // Later frames refer to the discarded one, so the depacketizer must wait for a key frame.
                     *video = Depacketizer::default();
                 } else if let Some(frame) = video.push(codec, packet, follows_loss) {
                     let time = to_file(codec, frame.time);

@@ -80,6 +80,8 @@ impl<C> CreditTracker<C> {
             if successor.node == node {
                 successor.oldest = successor.oldest.max(id);
             }
+            // A former standby that has stored a checkpoint for another successor can restore nothing, so the tracker
+            // forgets it.
             successor.oldest <= successor.newest
         });
     }

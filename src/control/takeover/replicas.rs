@@ -67,6 +67,7 @@ impl Replicas {
             self.synced = chosen;
             return Action::Copy(self.synced.iter().map(|(node, _)| *node).collect());
         };
+        // No node gets this update, so each one needs the whole log next.
         self.reset();
         action
     }

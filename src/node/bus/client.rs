@@ -39,6 +39,8 @@ impl Bus {
         };
         let result = loop {
             match self.offer_anywhere(call, bid_timeout, last_offer).await {
+                // After `NoResponse`, a worker may have run the call, so it is not offered again. Of the other
+                // errors, the greatest says most about the workers.
                 Err(error) if error != CallError::NoResponse => reason = reason.max(error),
                 taken => break taken,
             }
@@ -82,6 +84,7 @@ impl Bus {
         let channel = call.address.requests();
         let is_untaken =
             |result: &CallResult| matches!(result, Err(error) if *error != CallError::NoResponse);
+        // Without a subscriber, an offer would only wait for its bid timeout, and delay the offers to other regions.
         let mut result = match self.has_subscriber(&channel).await {
             Ok(true) => self.offer(call, bid_timeout).await,
             Ok(false) if self.0.is_configured => Err(CallError::NotConnected),
@@ -129,6 +132,7 @@ impl Bus {
             .send(call.address.grants(), Message::Grant(grant))
             .await;
         while let Some(response) = replies.response_before(deadline).await {
+            // A worker without the grant can answer too, for example if it cannot decode the request.
             if response.server == server {
                 return Ok(response);
             }

@@ -98,6 +98,7 @@ async fn serve(bus: Bus, stream: Stream, connection: Connection) {
         {}
     });
     tokio::select! {
+        // The end of `read` drops the queue's senders, so `write` ends after the last reply, such as an error.
         () = read => { let _ = timeout(LINGER, write).await; }
         () = &mut write => {}
         () = overflow.notified() => {
@@ -117,11 +118,14 @@ impl Client {
                 Action::Quit => return Ok(ControlFlow::Break(())),
                 Action::Reply(reply) => subscriber.send(reply),
                 Action::Subscribe(channels, reply) => {
+                    // The lock covers both steps. So the confirmation precedes the channel's first message, and the
+                    // worker misses no message after it.
                     let mut broker = lock(&bus.0.broker);
                     subscriber.send(reply);
                     broker.subscribe(subscriber, channels);
                 }
                 Action::Unsubscribe(channels, reply) => {
+                    // The subscription ends first, so that no message of these channels follows the confirmation.
                     lock(&bus.0.broker).unsubscribe(subscriber, &channels);
                     subscriber.send(reply);
                 }
@@ -136,6 +140,8 @@ impl Client {
                     }))
                 }
             }
+            // Most commands never wait. Without this yield, a long pipeline would delay other tasks and this
+            // connection's writer.
             tokio::task::consume_budget().await;
         }
         Ok(ControlFlow::Continue(()))

@@ -86,8 +86,10 @@ impl Bus {
                     );
                 }
             };
+            // No earlier server can answer without a connection, so a starting node stops waiting.
             redis.no_answer.notify_one();
             is_up.set(0);
+            // A publisher shows that the connection has worked. Each distinct error is logged once per outage.
             if lock(&redis.publisher).take().is_some() {
                 logged.clear();
             }
@@ -225,6 +227,8 @@ impl Redis {
                 }
             };
             match timeout(TIMEOUT, announce).await? {
+                // The only receiver is this node's own subscription, so no earlier server exists. A member of a Redis
+                // Cluster counts only its own clients.
                 Ok(1_u64) if !matches!(self.config.topology, RedisTopology::Cluster) => {
                     self.no_answer.notify_one()
                 }
@@ -235,6 +239,7 @@ impl Redis {
                 }
             }
         }
+        // The connections can stay open when Redis freezes or its master changes. Only these checks notice that.
         let check = async {
             loop {
                 sleep(CHECK_INTERVAL).await;

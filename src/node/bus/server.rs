@@ -55,6 +55,7 @@ impl Runner {
             .expires_at_ns
             .saturating_sub(wall_clock_ns());
         let time = match u64::try_from(left_ns) {
+            // Workers report some facts only once, so a node stores a report even after its request has expired.
             _ if incoming.method.access == Access::Report => REPORT_TIME,
             Ok(left_ns) => REPORT_TIME.min(Duration::from_nanos(left_ns)),
             Err(_) => {
@@ -73,6 +74,8 @@ impl Runner {
             method, request, ..
         } = &incoming;
         let result = loop {
+            // Another node may have committed the record that the request needs, and this node may not have applied
+            // it yet.
             self.refresh().await;
             match self
                 .run_own(|context| {
@@ -113,6 +116,8 @@ impl Runner {
         let own = self.config.node;
         let ranking = self.bus.ranking(&request.id);
         let bidder = Bidder::new(&ranking, own, self.is_fit());
+        // The node bids only if no node of an earlier rank has got the grant by then. So a request usually costs one
+        // bid.
         let mut grant = grants.next_before(Instant::now() + bidder.delay).await;
         if grant.is_none() {
             let bid = Bid {
@@ -141,6 +146,8 @@ impl Runner {
                 .into_iter()
                 .find(|node| node.livekit() == grant.server)
         {
+            // The standby cannot see whether the chosen node has answered. All handlers are idempotent, so a second
+            // run is safe.
             for _ in 0..STANDBY_CHECKS {
                 sleep(INTERVAL).await;
                 if self.remote().mesh.is_unreachable(chosen) {

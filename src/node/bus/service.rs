@@ -28,6 +28,8 @@ impl Bus {
     /// the grant still chooses one.
     pub(super) async fn acquire(&self, key: String, lifetime: Duration) -> bool {
         let mesh = &self.0.remote.mesh;
+        // The first node in the key's ranking that answers holds the key. Two timeouts still leave the worker time
+        // for its bid.
         for node in self
             .ranking(&key)
             .into_iter()
@@ -129,6 +131,7 @@ impl Bus {
         };
         let rpc = |channel| async { WorkersClient::new(channel).call(request).await };
         let timeout = call.timeout + 3 * BID_TIMEOUT + RESPONSE_GRACE + REGION_TIMEOUT;
+        // A failed call may have reached a worker. It counts as `NoResponse`, so that no other region runs it again.
         let reply = self
             .0
             .remote
@@ -143,6 +146,7 @@ impl Bus {
     /// Returns the region of an operation that this region stores, or this region if that one is removed.
     pub(crate) async fn region_of(&self, id: &EntryId) -> Option<Region> {
         let group = &self.0.remote.group;
+        // Another node may have just committed the operation. Without a quorum, this node answers from its own state.
         let _ = tokio::time::timeout(NODE_TIMEOUT, group.read()).await;
         let state = group.state();
         let owner = &state.operation(id)?.region;
@@ -263,6 +267,8 @@ impl workers_server::Workers for Bus {
             .offer(&call, Duration::from_millis(bid_timeout_ms.into()))
             .await
         {
+            // An empty reply lets the caller offer the call again. A worker has the grant, so this case must be an
+            // error.
             Err(CallError::NoResponse) => {
                 Err(Status::deadline_exceeded("the worker has not answered"))
             }

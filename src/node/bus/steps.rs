@@ -50,6 +50,8 @@ impl Runner {
                     self.decide(|context| next.resume(context, result))?
                 }
                 Step::Call(call, next) => {
+                    // Another node may commit the worker's report during the call, so the next step needs a fresh
+                    // state.
                     let result = self.bus.call(&call).await;
                     self.refresh().await;
                     self.decide(|context| next.resume(context, result))?

@@ -58,6 +58,8 @@ impl Runner {
         let mut attempts = 0;
         while self.state().operation(&pending.id) == Some(&pending) {
             sleep(self.decide(|context| egress::pending_delay(context, &pending, attempts))).await;
+            // An earlier attempt or leader may have started the egress. A second offer would record twice, so the
+            // node first asks the workers.
             if std::mem::replace(&mut may_be_granted, true) && is_responsible() {
                 sleep(SETTLE_TIME).await;
                 if self
@@ -100,6 +102,7 @@ impl Runner {
                 self.absent(OperationKind::Ingress),
                 self.reopen(&mut abandoned)
             );
+            // Each voter tracks the absences, although only the leader acts. So an election restarts no timer.
             let overdue = absences.handle_poll(Instant::now(), egresses.into_iter().chain(streams));
             if leads(group) {
                 abandoned.extend(
@@ -126,6 +129,7 @@ impl Runner {
                 && state.regions.supervises(one)
         });
         let ids = watched.map(|one| one.id.clone()).collect();
+        // An outage of the bus says nothing about the workers, so a failed poll finds no operation absent.
         let mut absent = self.bus.unlisted(kind, ids).await.unwrap_or_default();
         // A report during the poll shows a living worker too.
         let later = self.state();
@@ -136,6 +140,7 @@ impl Runner {
     /// Fails an operation, and returns its last state before that.
     async fn abandon(&self, id: &EntryId) -> Option<Arc<Operation>> {
         let last = self.state().open_operations().get(id)?.clone();
+        // The command replaces only the version that this node has read, so a concurrent report of the worker wins.
         let failure = worker::abandon(&last, self.remote().group.time());
         self.propose(Command::Operation(OperationCommand::Replace(
             failure.into(),
@@ -162,6 +167,8 @@ impl Runner {
                 return;
             };
             for last in of_kind {
+                // The restored record needs a later report time, or the abandoned one would win the merge. The next
+                // poll repeats a failed proposal.
                 if !unlisted.contains(&last.id) {
                     let _ = self
                         .propose(

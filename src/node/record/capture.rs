@@ -72,6 +72,7 @@ pub(super) async fn run(
     let end = capture.follow().await;
     capture.subscriptions.streams.clear();
     capture.subscribe().await;
+    // The last chunk has the file's index, so it is written even after an error.
     let last = capture.advance(true).await;
     end.and_then(|reason| last.and(Ok(reason)))
 }
@@ -90,6 +91,8 @@ impl<'a> Capture<'a> {
             _ => Recorder::copying(output.format),
         };
         let wall = egress.node.group().time();
+        // A new recording counts its time from its request, so that it includes the audio that the engine has stored
+        // since.
         let age = match operation.stage {
             Stage::Starting => wall
                 .0
@@ -199,6 +202,7 @@ impl<'a> Capture<'a> {
             self.egress.report(Change::Channels(self.channels.clone()));
         }
         for problem in selection.problems {
+            // A track egress has nothing else to record, so it fails. Other recordings continue without the track.
             if let Content::Track(_) = self.output.plan.content {
                 return Err(ApiError::new(Code::InvalidArgument, problem));
             }
@@ -268,6 +272,7 @@ impl<'a> Capture<'a> {
         };
         let (origin, wall) = self.origin;
         let now = origin.elapsed();
+        // The shard keeps filling the queue, so the limit ensures that this loop ends.
         let packets =
             Vec::from_iter(std::iter::from_fn(|| self.packets.try_recv().ok()).take(PACKETS_MAX));
         let (chunk, mut recorder) = self

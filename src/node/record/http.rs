@@ -72,6 +72,8 @@ impl Failure {
                 causes(error).last().unwrap_or(error)
             ),
             status: None,
+            // The address rules refuse with `PermissionDenied` and no OS error code. The same error from the OS, as
+            // for a firewall, may be temporary.
             is_permanent: causes(error)
                 .filter_map(|cause| cause.downcast_ref::<io::Error>())
                 .any(|cause| {
@@ -145,6 +147,8 @@ impl Client {
                 proxies,
             )
         });
+        // HTTPS has the proxy's credentials in its `CONNECT` request. Inside the tunnel, this header would reveal
+        // them to the store.
         if request.uri().scheme_str() == Some("http")
             && let Some(credentials) = proxies
                 .select(request.uri())

@@ -216,6 +216,8 @@ impl Output {
                 duration_ms: chunk.duration.as_millis() as u32,
             };
             let Edit { bytes, header } = chunk.media;
+            // The header changes when a track begins late. The joiner reads it from the first chunk, so that object
+            // is written again.
             if let Some((name, beginning)) = &mut first
                 && !header.is_empty()
             {
@@ -243,6 +245,8 @@ impl Output {
         first: ChunkName,
         header: bytes::Bytes,
     ) -> Result<(), ApiError> {
+        // While another node finishes the recording, it may still join this part's chunks. So this node waits, and
+        // then handles those that remain.
         let Egress { node, id, .. } = &self.egress;
         node.read().await;
         node.group()
@@ -255,11 +259,14 @@ impl Output {
             .await;
         let mut names = bucket.list_chunks().await?;
         names.retain(|name| name.start_ms == first.start_ms);
+        // The other node deletes the chunks that it has joined. If the first one remains and no file exists, a later
+        // join takes this part.
         let has_header = names.first() == Some(&first);
         if has_header && !self.is_joined() {
             return Ok(());
         }
         if names.len() > LATE_CHUNKS_MAX {
+            // The joiner can read a part only with its first chunk, which has the container's header.
             if !has_header {
                 bucket.put_chunk(first, header).await?;
                 names.insert(0, first);
@@ -354,6 +361,7 @@ impl Output {
                 };
                 self.join(bucket, &filename, &names).await?;
             }
+            // The file is complete, so remaining temporary objects do not fail the egress.
             if let Err(error) = bucket.delete_chunks(names).await {
                 self.egress
                     .commit(Change::Warn(format!(
@@ -450,6 +458,8 @@ fn create(path: &Path) -> io::Result<File> {
             .mode(0o750)
             .create(folder)?;
     }
+    // Truncation would keep an earlier file's permissions, and follow a symbolic link. `create_new` reports a removal
+    // that has failed.
     let _ = fs::remove_file(path);
     File::options()
         .write(true)

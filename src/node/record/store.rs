@@ -131,6 +131,7 @@ fn s3(store: &S3Upload, region: &str) -> Result<(AmazonS3Builder, String, PutOpt
     ]
     .into_iter()
     .chain(store.metadata.values());
+    // These values become HTTP headers, which cannot hold control characters.
     if headers.any(|value| value.contains(char::is_control)) {
         return Err(invalid("credentials or metadata"));
     }
@@ -186,6 +187,7 @@ impl Bucket {
         }
         .clone();
         let mut is_locked = Arc::default();
+        // `Bucket::repeat` does all retries, because it reports an outage and applies `recording.store_timeout`.
         let once = RetryConfig {
             max_retries: 0,
             ..RetryConfig::default()
@@ -408,6 +410,8 @@ impl Bucket {
 fn unless_absent<T>(result: object_store::Result<T>) -> object_store::Result<()> {
     match result {
         Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+        // The node's HTTP client returns each error status as a `Failure`, so `object_store` does not recognise a
+        // 404.
         Err(error) if Failure::of(&error).status == Some(StatusCode::NOT_FOUND) => Ok(()),
         Err(error) => Err(error),
     }
@@ -471,6 +475,8 @@ impl Upload<'_> {
 
     pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), ApiError> {
         self.buffer.extend_from_slice(bytes);
+        // The first part stays in the buffer until its header is final. The strict comparison keeps the last part
+        // from being empty.
         while self.buffer.len() > 2 * PART_BYTES {
             let part = self
                 .put_part(self.parts.len() + 1, PART_BYTES..2 * PART_BYTES)
@@ -515,6 +521,7 @@ impl Upload<'_> {
                         .complete_multipart(&self.key, &id, self.parts.clone())
                 })
                 .await?;
+            // Without the id, `Drop` does not abort the completed upload.
             self.id = None;
         } else {
             let bytes = Bytes::from(std::mem::take(&mut self.buffer));

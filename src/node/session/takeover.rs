@@ -274,6 +274,8 @@ impl Sessions {
         };
         let mut task = Task::new(self, session, &participant.client, inbox, link);
         task.former = former;
+        // The caller follows the log, and may run on another runtime. The session's task belongs on the runtime for
+        // clients.
         let _context = self.runtime.get().map(tokio::runtime::Handle::enter);
         task.spawn(receiver);
     }
@@ -354,6 +356,7 @@ impl Task {
             self.node.await_turn(RESTORE_TURN_TIMEOUT).await;
         }
         let reservation = takeover.store.take_reservation(self.session.sid(), epoch);
+        // The engine knows the client's path under the reservation's key, so the session must attach with that key.
         self.key = reservation.as_ref().map_or(self.key, |one| one.key);
         self.attach().await;
         let session = self.session_ref(epoch);

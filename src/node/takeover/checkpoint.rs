@@ -100,6 +100,8 @@ impl CheckpointSender {
     ) {
         let is_known = match &self.standbys {
             Some(known) => !has_new_peers && **known == standbys,
+            // After a move, the engine needs `moves` even without a standby, because its candidates must rank above
+            // those of earlier homes.
             None => standbys == Standbys::default() && moves == 0,
         };
         if is_known {
@@ -182,6 +184,8 @@ impl CheckpointSender {
                     unconfirmed,
                 }));
                 credits.tracker.push(id, successor, credit);
+                // After a move, a lost standby may already have restored the connection. The tracker then keeps
+                // waiting for its acknowledgement.
                 if credits
                     .session
                     .participant(&state)
@@ -239,6 +243,8 @@ impl CheckpointSender {
         successors: &[NodeId],
     ) {
         let Takeover { hub, store, .. } = &*self.takeover;
+        // A standby stays synced only if this checkpoint is queued for it. Otherwise it lacks an update, and next
+        // gets a full checkpoint.
         let synced = std::mem::take(&mut self.synced);
         let Some(participant) = session.participant(state) else {
             return;

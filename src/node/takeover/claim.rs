@@ -99,6 +99,7 @@ impl Takeover {
         while let state = self.group.state()
             && let Some(wake) = claimant.poll(Instant::now(), &state)
         {
+            // The loss of a recipient shortens its deadline, so that change must also wake this loop.
             let lost = claimant.lost_count(&state);
             let (node, reply) = tokio::select! {
                 biased;
@@ -179,6 +180,8 @@ impl Takeover {
         };
 
         transports.logs = ClaimReply::receive_logs(claimant.replies());
+        // The previous home may still forward the client's older messages. The wait for them starts now, while the
+        // SDK pauses after its resume.
         if mode == Mode::Proxied {
             self.hub
                 .with_rooms(|rooms, _| rooms.expect_sender(room, sid, claimed.acknowledged));
@@ -303,6 +306,8 @@ impl Claims for Takeover {
         let sid = ParticipantSid(request.sid.clone());
         let new_home = NodeId(request.new_home);
         let epoch = Epoch(request.epoch);
+        // The store records the claim before the release, because the ending session reads its proxy target there.
+        // The log may not show the move yet.
         self.store.put_claim(Instant::now(), &sid, new_home, epoch);
 
         let served = self.release(&room, &sid, epoch).await;
@@ -314,6 +319,8 @@ impl Claims for Takeover {
             proxy = None;
         }
         ClaimReply {
+            // A restore without a checkpoint does not show in the reply's epoch. `served` reports it, so that the
+            // previous home withholds its proxy offer.
             served: served || self.store.has_unrecorded_restore(&sid),
             proxy,
             ..self.local_reply(&room, &sid)

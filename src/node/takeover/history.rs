@@ -23,6 +23,8 @@ use crate::telemetry::{Histograms, Metrics};
 pub const TAKEOVERS_MAX: usize = 10_000;
 /// Maximum number of failed nodes whose detection time is stored.
 const DETECTIONS_MAX: usize = 256;
+/// Longest time between the detection of a loss and its commit.
+const DETECTION_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Why a participant moved to another home, or got a new epoch on the same node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -214,6 +216,8 @@ impl History {
             Cause::Lost(_) => record.detections.get(&from).copied(),
             _ => None,
         };
+        // An older detection belongs to an earlier loss, or to an earlier leader. Each retry renews it.
+        let detection = detection.filter(|one| now < one.at + DETECTION_AGE_MAX);
         let label = &[cause.name()];
         self.metrics.takeovers.with_label_values(label).inc();
         if let Some(detection) = detection {

@@ -244,12 +244,16 @@ impl Takeover {
             };
             let mut snapshot: ConnectionSnapshot = self.cipher.open(sid, snapshot)?;
             let path = snapshot.path.as_ref()?;
+            // No log orders the restores of two regions. The remote standby therefore skips the indices that the
+            // local standby may use.
             if path.remote_successor == Some(successor) {
                 snapshot.skip_local_standby();
             } else if path.successor != Some(successor) {
                 return None;
             }
             let path = snapshot.path?;
+            // RTP timestamps must advance by the checkpoint's whole age. Otherwise they continue in the past, and
+            // receivers drop the media.
             snapshot.path = Some(path.aged(received_at.elapsed() + CHECKPOINT_DELAY));
             snapshot.descriptions = Some(self.cipher.open(sid, descriptions)?);
             opened.push((target, snapshot));

@@ -238,6 +238,8 @@ impl Store {
                 continue;
             };
             match change {
+                // The new home's first checkpoint can arrive before this event. The reservation then belongs to that
+                // home, and stays.
                 RoomEvent::ParticipantMoved { participant, .. } => {
                     if participant.home != self.node
                         && let Some(entry) = self.lock().get_mut(&participant.sid)
@@ -249,6 +251,8 @@ impl Store {
                         entry.reservation = None;
                     }
                 }
+                // A copy in another room has the same sid as its source participant, which still needs its
+                // checkpoint.
                 RoomEvent::ParticipantLeft { participant, .. } if !participant.is_forwarded() => {
                     if let Some(entry) = self.lock().get_mut(&participant.sid) {
                         entry.checkpoint = None;
@@ -426,6 +430,8 @@ impl StoredCheckpoint {
         if (new.epoch, new.number) < (parts.epoch, parts.number) {
             return false;
         }
+        // An oversized snapshot leaves the older one in the store. An acknowledgement would then grant SRTP indices
+        // that a restore uses again.
         let is_complete = new.publisher.len().max(new.subscriber.len()) <= PART_BYTES_MAX;
         if new.epoch > parts.epoch {
             // Connection snapshots are invalid in a new epoch.

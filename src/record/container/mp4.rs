@@ -202,6 +202,7 @@ fn header_length(chunk: &[u8]) -> Option<usize> {
         if rest.starts_with(b"moof") {
             return Some(length);
         }
+        // A damaged chunk can have a box of size 0, on which this loop would never end.
         length += (u32::from_be_bytes(*size) as usize).max(8);
     }
 }

@@ -32,6 +32,7 @@ impl super::Writer for Writer {
         }
         let count = frames.len();
         for (frame, number) in frames.into_iter().zip(1..) {
+            // Each chunk ends its last page, so that the file plays if it is cut after that chunk.
             let ends = if number == count && end.is_some() {
                 End::EndStream
             } else if number == count || number % PAGE_PACKETS == 0 {
@@ -72,6 +73,7 @@ impl Demuxer for Reader {
         let mut frames = Vec::new();
         let mut end = 0;
         while let Some(packet) = self.pages.read_packet().map_err(invalid)? {
+            // The two header packets are on pages with granule position 0 (RFC 7845 §3).
             if packet.absgp_page() != 0 {
                 end = packet.absgp_page().min(GRANULE_MAX) as i64;
                 let time = self.granule;

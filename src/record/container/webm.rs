@@ -301,6 +301,8 @@ impl Demuxer for Reader {
         let mut frames = Vec::new();
         while !rest.is_empty() {
             let header = mkv::Header::read_from(&mut rest).map_err(invalid)?;
+            // A growing segment has an unknown size. The reader skips only its header, and reads its children as top-
+            // level elements.
             let size = if header.id == mkv::Segment::ID {
                 0
             } else {

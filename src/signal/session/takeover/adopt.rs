@@ -151,6 +151,8 @@ impl Session {
     pub fn adopt_as_standby(now: Instant, mut adopting: Adopting, replaced: Epoch) -> Self {
         let claims = &mut adopting.resuming.claims;
         claims.set_permission(&adopting.participant.permission);
+        // The standby has no token that says since when the client may subscribe. The current time keeps older cached
+        // video from the client.
         claims.permitted_at_ms = Some(adopting.wall.0);
         Self::begin_adoption(now, adopting, Some(replaced))
     }
@@ -235,6 +237,7 @@ impl Session {
     /// Returns whether [`Self::snapshot`] changed since the last call.
     pub fn take_snapshot_changed(&mut self) -> bool {
         match &mut self.phase {
+            // `|` does not short-circuit, so both flags are cleared.
             Phase::Live(live) => live.subscribed.take_changed() | live.published.take_changed(),
             _ => false,
         }
@@ -300,6 +303,8 @@ impl Adoption {
     /// Returns whether a newer client has rejoined. A lagging node learns that after [`may_adopt`].
     fn is_replaced(&self, core: &Core) -> bool {
         let record = self.record(core);
+        // A standby's session has no token, so it checks whether the participant has rejoined since the takeover
+        // began.
         if self.resuming.claims.identity().is_empty() {
             record.presence.rejoins > self.initial.presence.rejoins
         } else {
@@ -434,6 +439,8 @@ impl Adoption {
                 replaced,
             });
         } else if !is_ours && !self.is_resumed(core) {
+            // Only a client's own resume justifies a `Rehome`. A standby's session gives the participant up to the
+            // other node.
             return Flow::End(LeaveReason::Unknown);
         } else if !is_ours && !core.proposals.has(&Purpose::Adopt) {
             self.retry_rehome(core);
@@ -514,6 +521,8 @@ impl Adoption {
         live.reorder_buffer = Some(ReorderBuffer::new(now));
         let restored = restored.unwrap_or_default();
         live.exchanges = restored.exchanges;
+        // A forwarder's socket can attach only to a socketless session. The session therefore starts without it, and
+        // accepts it below.
         let reattaches = core.connected && !self.is_resumed(core);
         core.connected &= !reattaches;
         let mut flow = match (core.kind.has_signalling(), core.connected) {
@@ -580,6 +589,7 @@ impl Live {
         for (sender, sequence) in claimed.delivered {
             self.note_received(sender, sequence);
         }
+        // Nodes add an offset to a client's message numbers after each rejoin. The client knows only its own numbers.
         let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));
         let acknowledged = own(claimed.acknowledged);
         // Avoid reporting sequence number 0 after a rejoin. The JavaScript SDK treats 0 as unset

@@ -62,10 +62,10 @@ impl Session {
             && live.published.are_committed()
             && !self.core.proposals.has_data_track()
             && self.core.proposals.deadline().is_none();
+        // Without an ICE restart, only trickle ICE can announce the next standby.
         let can_continue = live.is_media_connected
             && live.me.presence.standby.is_some()
-            // Without an ICE restart, only trickle ICE can announce the next standby.
-&& self.core.quirks.standby_candidate == Some(CandidateDelivery::Trickle)
+            && self.core.quirks.standby_candidate == Some(CandidateDelivery::Trickle)
             && !needs_exact_replay(&live.me.client);
         (is_settled && can_continue).then(|| live.exchanges.digest())?
     }

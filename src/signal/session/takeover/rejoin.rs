@@ -55,6 +55,7 @@ pub(in crate::session) fn is_replaced(claims: &Claims, participant: &Participant
 /// client that rejoins with the same sid restarts at 1, so receivers would otherwise drop its
 /// messages as duplicates.
 pub(in crate::session) fn sequence_offset(participant: &Participant) -> u32 {
+    // `REJOINS_MAX` fits into the upper 6 bits, which leaves 2²⁶ message numbers for each client.
     u32::from(participant.presence.rejoins.min(REJOINS_MAX)) << 26
 }
 

@@ -70,10 +70,12 @@ impl Live {
     pub(in crate::session) fn run_socketless(&mut self, core: &mut Core, loss: Loss) {
         core.connected = false;
         core.media(media::Command::PauseNegotiation);
+        // The node's failure has caused this outage, so it must not make the client fall back to another transport.
         self.fallback.handle_node_failure();
         let failover = core.config.url_failover;
         let (delay, stay) = match loss {
             Loss::Node => (Duration::ZERO, Duration::ZERO),
+            // SDKs on the Rust core try only one resume, and older ones start it only when their TCP connection ends.
             Loss::Region if has_rust_core(&self.me.client) => {
                 (TCP_TIMEOUT, STAY_MIN.max(failover + RETURN_TIME))
             }
@@ -147,6 +149,7 @@ impl Live {
             self.unconfirmed_change_at = Some(core.now);
             return;
         };
+        // These SDKs have no reliable ping timeout. The others normally resume without a prompt.
         let delay = match Sdk::try_from(core.sdk) {
             Ok(Sdk::Swift | Sdk::Flutter | Sdk::Android | Sdk::Go) => PROMPT_DELAY_MIN,
             _ => PROMPT_DELAY_WITH_PINGS,
@@ -172,6 +175,7 @@ impl Live {
         } else {
             Target::Publisher
         };
+        // Any packet resets Pion's ICE timeout, so the Go SDK must get none.
         let what = if core.sdk == Sdk::Go as i32 {
             Withheld::AllPackets
         } else {
