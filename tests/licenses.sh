@@ -14,7 +14,7 @@ echo "The source of each crate is at crates.io, under its name and version."
 printf '\n# Crates\n\n'
 # Only the workspace's own crates have a path in brackets.
 crates=$(cargo tree --locked --package flotilla-cli --package flotilla-load --edges normal,no-proc-macro \
-  ${1:+--target "$1"} --prefix none --no-dedupe --format '{p} {l}' | grep -v ' (/' | LC_ALL=C sort --unique)
+  ${1:+--target "$1"} --prefix none --no-dedupe --format '{p} {l}' | grep -v -e ' (/' -e '^$' | LC_ALL=C sort --unique)
 while read -r name version license; do
   echo "$name ${version#v}: $license"
   folder=$(for registry in "${registries[@]}"; do ls -d "$registry/$name-${version#v}" 2>/dev/null || true; done | head -1)

@@ -98,7 +98,8 @@ def build(sources):
     folder = TARGET / "releases" / sources
     if not folder.exists():
         shutil.rmtree(TARGET / "package", ignore_errors=True)
-        subprocess.run(["make", "package"], cwd=ROOT, check=True)
+        if subprocess.run(["make", "package"], cwd=ROOT).returncode:
+            sys.exit("error: `make package` has failed")
         folder.parent.mkdir(exist_ok=True)
         (TARGET / "package").rename(folder)
     (binary,) = folder.glob("*/flotilla")
