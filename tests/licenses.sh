@@ -11,6 +11,7 @@ declare -A users files
 
 echo "Flotilla contains the Rust standard library (MIT OR Apache-2.0), and the following software."
 echo "The source of each crate is at crates.io, under its name and version."
+echo "Some crates ship no licence file. The standard texts of their licences are among those below."
 printf '\n# Crates\n\n'
 # Only the workspace's own crates have a path in brackets.
 crates=$(cargo tree --locked --package flotilla-cli --package flotilla-load --edges normal,no-proc-macro \

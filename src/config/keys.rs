@@ -311,8 +311,8 @@ const KEYS: &[Key] = &[
     node(
         "rtc.read_interval",
         "duration, at most 10ms",
-        "5ms",
-        "Above 500 datagrams a second, a media thread reads its socket at most this often. Video and relays each halve the interval. That saves CPU time. `0s` reads at once.",
+        "4ms",
+        "Above 500 datagrams a second, a media thread waits this long between reads. That saves CPU time, and can delay a packet by as much. Video and relays each halve the wait. `0s` reads at once.",
     ),
     cluster(
         "limit.max_metadata_size",

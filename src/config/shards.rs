@@ -17,7 +17,7 @@ pub(crate) fn count(given: Option<u16>) -> Result<u16, ConfigError> {
 
 /// Checks `rtc.read_interval`.
 pub(crate) fn read_interval(given: Option<Period>) -> Result<Duration, ConfigError> {
-    let interval = given.map_or(Duration::from_millis(5), |period| period.0);
+    let interval = given.map_or(Duration::from_millis(4), |period| period.0);
     if interval > Duration::from_millis(10) {
         return Err(ConfigError::value(
             "rtc.read_interval",
