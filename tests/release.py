@@ -106,7 +106,7 @@ def build(sources):
     return binary
 
 
-class Ledger:
+class History:
     """The attempts of one version, oldest first. The file has one JSON object per line."""
 
     def __init__(self, path, version):
@@ -136,14 +136,14 @@ class Ledger:
         return state in ("not run", "interrupted") or state != "passed" and self.of(check)[-1]["sources"] != sources
 
 
-def attempt(check, ledger, sources, logs):
-    """Runs one check. The ledger says `interrupted` until it has ended."""
-    entry = {"version": ledger.version, "check": check.name, "sources": sources, "outcome": "interrupted"}
+def attempt(check, history, sources, logs):
+    """Runs one check. The history says `interrupted` until it has ended."""
+    entry = {"version": history.version, "check": check.name, "sources": sources, "outcome": "interrupted"}
     entry |= {"commit": output("git", "rev-parse", "--short", "HEAD").strip(), "began": f"{datetime.datetime.now(datetime.UTC):%F %R}"}
-    ledger.attempts.append(entry)
-    ledger.save()
+    history.attempts.append(entry)
+    history.save()
     logs.mkdir(parents=True, exist_ok=True)
-    log = logs / (re.sub(r"\W+", "-", check.name) + f"-{len(ledger.of(check))}.log")
+    log = logs / (re.sub(r"\W+", "-", check.name) + f"-{len(history.of(check))}.log")
     begun, load = time.monotonic(), 0
     with log.open("wb") as file:
         process = subprocess.Popen(check.command, shell=True, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True)
@@ -157,7 +157,7 @@ def attempt(check, ledger, sources, logs):
     has_passed = status == 0 and not SKIPPED.search(log.read_bytes())
     entry["outcome"] = "timed out" if status is None else "passed" if has_passed else "failed"
     entry |= {"seconds": round(time.monotonic() - begun), "load": round(load, 1)}
-    ledger.save()
+    history.save()
     print(f"{entry['outcome']:10}{check.name}, after {entry['seconds']} s: {log}", flush=True)
 
 
@@ -171,11 +171,11 @@ def stop(process):
     process.wait()
 
 
-def page(table, ledger, sources):
+def page(table, history, sources):
     """Returns the page of results in Markdown."""
-    counts = collections.Counter(ledger.state(check, sources) for check in table)
+    counts = collections.Counter(history.state(check, sources) for check in table)
     lines = [
-        f"# Checks for version {ledger.version}",
+        f"# Checks for version {history.version}",
         "",
         f"`make release` writes this page. Of {len(table)} checks: {', '.join(f'{count} {state}' for state, count in sorted(counts.items()))}.",
         f"A build is named by a hash of its sources. The newest is `{sources}`. The load is the highest load average during a check.",
@@ -184,7 +184,7 @@ def page(table, ledger, sources):
         "|---|---|---|---|---|---|---|---|",
     ]
     for check in table:
-        state, attempts = ledger.state(check, sources), ledger.of(check)
+        state, attempts = history.state(check, sources), history.of(check)
         last = {} if state == "not run" else attempts.pop()
         minutes = f"{last['seconds'] / 60:.1f}" if "seconds" in last else ""
         earlier = "; ".join(f"{one['outcome']} on {one['sources']}" for one in attempts)
@@ -193,19 +193,19 @@ def page(table, ledger, sources):
     return "\n".join(lines) + "\n"
 
 
-def run(table, ledger, sources, results, logs, only=None, deadline=float("inf")):
+def run(table, history, sources, results, logs, only=None, deadline=float("inf")):
     """Runs the due checks, or those that match `only`, and writes the page. Returns whether all checks have passed."""
     try:
         for check in table:
-            if not (re.search(only, check.name) if only else ledger.is_due(check, sources)):
+            if not (re.search(only, check.name) if only else history.is_due(check, sources)):
                 continue
             if time.monotonic() + 60 * check.minutes > deadline:
                 print(f"stopping, because `{check.name}` may take {check.minutes} minutes; the next call continues")
                 break
-            attempt(check, ledger, sources, logs)
+            attempt(check, history, sources, logs)
     finally:
-        results.write_text(page(table, ledger, sources))
-    return all(ledger.state(check, sources) == "passed" for check in table)
+        results.write_text(page(table, history, sources))
+    return all(history.state(check, sources) == "passed" for check in table)
 
 
 def main():
@@ -221,8 +221,8 @@ def main():
     sources = source_hash()
     os.environ["FLOTILLA_BIN"] = str(build(sources))
     version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
-    ledger, results = Ledger(ROOT / "tests/release.jsonl", version), ROOT / "docs/results/release.md"
-    has_passed = run(checks(long_tests()), ledger, sources, results, ROOT / "artifacts/release" / sources, options.only, deadline)
+    history, results = History(ROOT / "tests/release.jsonl", version), ROOT / "docs/results/release.md"
+    has_passed = run(checks(long_tests()), history, sources, results, ROOT / "artifacts/release" / sources, options.only, deadline)
     print(f"results: {results}\npackages: {TARGET / 'releases' / sources}")
     sys.exit(0 if has_passed else "error: not every check has passed")
 

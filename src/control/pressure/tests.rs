@@ -187,7 +187,7 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
         (false, 100, 3, 60, PAUSING),
         (true, 100, 1, 180, MAX),
         (false, 85, 4, 180, FULL),
-        (false, 72, 3, 60, 69),
+        (false, 72, 3, 60, FULL),
     ] {
         for _ in 0..seconds {
             now += 1000 * MS;

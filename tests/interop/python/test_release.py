@@ -15,14 +15,14 @@ specification.loader.exec_module(release)
 
 @pytest.fixture
 def run(tmp_path):
-    """Returns a function that makes one call. It returns the verdict, the checks that ran, and each result on the page."""
+    """Returns a function that makes one call. It returns whether all have passed, the checks that ran, and each result on the page."""
 
     def call(table, sources, **options):
-        ledger, page = release.Ledger(tmp_path / "ledger.jsonl", "1.0"), tmp_path / "page.md"
-        before = len(ledger.attempts)
-        has_passed = release.run(table, ledger, sources, page, tmp_path, **options)
+        history, page = release.History(tmp_path / "history.jsonl", "1.0"), tmp_path / "page.md"
+        before = len(history.attempts)
+        has_passed = release.run(table, history, sources, page, tmp_path, **options)
         results = [line.split(" | ")[1].strip("*") for line in page.read_text().splitlines() if line.startswith("| `")]
-        return has_passed, [one["check"] for one in ledger.attempts[before:]], results
+        return has_passed, [one["check"] for one in history.attempts[before:]], results
 
     return call
 
@@ -49,7 +49,7 @@ def test_killed_run_continues_with_its_interrupted_check(run, tmp_path):
 import pathlib, release
 folder = pathlib.Path("{tmp_path}")
 table = [release.Check(*one) for one in {commands}.items()]
-release.run(table, release.Ledger(folder / "ledger.jsonl", "1.0"), "a", folder / "page.md", folder)
+release.run(table, release.History(folder / "history.jsonl", "1.0"), "a", folder / "page.md", folder)
 """
     with subprocess.Popen([sys.executable, "-B", "-c", program], cwd=ROOT / "tests") as killed:
         Cluster.wait((tmp_path / "begun").exists, 20, "the second check runs")

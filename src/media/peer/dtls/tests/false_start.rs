@@ -94,7 +94,7 @@ fn lost_finished_is_repaired_after_a_long_outage_with_much_early_data() {
         // The test's peer repeats its Finished only seven times, so it gets no further request.
         let is_connected = net.client.connected;
         net.wire.retain(|(_, to_node, datagram)| {
-            !to_node && !(is_connected && record::starts_in_plaintext(datagram))
+            !(*to_node || is_connected && record::starts_in_plaintext(datagram))
         });
     }
     assert!(net.client.connected && !net.server.is_connected());
