@@ -71,8 +71,8 @@ const WRONG_FINGERPRINT: &str = "the client's certificate does not match its SDP
 
 /// An event that the DTLS layer reports to its `Transport`.
 pub(super) enum DtlsEvent {
-    /// The node may send before the client's Finished, because the client's certificate and signature are verified.
-    FalseStart,
+    /// The node has sent its Finished as the DTLS client. The client's certificate and signature are verified.
+    Keyed,
     /// The handshake completed, and the client's certificate matches its SDP fingerprint.
     Connected,
     /// Decrypted application data.
@@ -200,7 +200,7 @@ impl Dtls {
     pub(super) fn srtp(&self) -> Option<(SrtpSender, SrtpReceiver)> {
         let endpoint = match &self.phase {
             Phase::Connected(endpoint) => endpoint,
-            Phase::Connecting(endpoint) if self.is_in_false_start() => endpoint,
+            Phase::Connecting(endpoint) if self.is_unconfirmed() => endpoint,
             _ => return None,
         };
         let state = endpoint.get_connection_state(PEER)?;

@@ -614,7 +614,8 @@ impl Transport {
         let mut outcome = Ok(());
         while let Some(event) = self.dtls.poll_event() {
             match event {
-                DtlsEvent::FalseStart => {
+                DtlsEvent::Keyed if !self.dtls.is_in_false_start() => self.start_srtp(),
+                DtlsEvent::Keyed => {
                     self.start_srtp();
                     self.sctp.set_dtls_role(true);
                     self.sctp.start(now, true);
@@ -667,12 +668,13 @@ impl Transport {
     }
 
     fn start_srtp(&mut self) {
-        // A second sender with the keys of a False Start would repeat its SRTCP indices.
-        if self.sender.is_none()
-            && let Some((sender, receiver)) = self.dtls.srtp()
-        {
-            self.sender = Some(sender);
-            self.receiver = Some(Box::new(receiver));
+        let Some((sender, receiver)) = self.dtls.srtp() else {
+            return;
+        };
+        // Earlier contexts stay, because a second sender would repeat the SRTCP indices of a False Start.
+        self.receiver.get_or_insert_with(|| Box::new(receiver));
+        if self.dtls.is_connected() || self.dtls.is_in_false_start() {
+            self.sender.get_or_insert(sender);
         }
     }
 
@@ -697,6 +699,10 @@ impl Transport {
             self.events.push_back(TransportEvent::Failed(
                 "connectivity checks of the client stopped",
             ));
+        }
+        // A DTLS server sends SRTP only after it has verified the node's Finished. FFmpeg never repeats its own.
+        if received > 0 && self.dtls.is_unconfirmed() {
+            self.dtls.finish_active(now);
         }
         self.dtls.handle_timeout(now);
         if self.ice.is_unsettled() {

@@ -74,14 +74,17 @@ impl Dtls {
             finished: plaintext.ok_or(FAILED)?.split_off(record::HEADER_LEN),
             session,
         }));
-        if self.has_false_start {
-            self.events.push_back(DtlsEvent::FalseStart);
-        }
+        self.events.push_back(DtlsEvent::Keyed);
         Ok(())
     }
 
+    /// Whether the node waits for the peer's Finished.
+    pub(in crate::peer) const fn is_unconfirmed(&self) -> bool {
+        self.unconfirmed.is_some()
+    }
+
     /// Whether the node may send before the peer's Finished.
-    pub(super) const fn is_in_false_start(&self) -> bool {
+    pub(in crate::peer) const fn is_in_false_start(&self) -> bool {
         self.has_false_start && self.unconfirmed.is_some()
     }
 
@@ -92,8 +95,9 @@ impl Dtls {
         record::seal(cipher.as_mut(), content, self.sequence - 1, payload)
     }
 
-    /// Ends the handshake after the peer's Finished. A new endpoint continues with the next record number.
-    pub(super) fn finish_active(&mut self, now: Instant) {
+    /// Ends the handshake once the peer has accepted the node's Finished. A new endpoint continues with the
+    /// next record number.
+    pub(in crate::peer) fn finish_active(&mut self, now: Instant) {
         self.flight.end();
         let established = self.unconfirmed.take().and_then(|unconfirmed| {
             let session = unconfirmed.session.at(self.sequence);

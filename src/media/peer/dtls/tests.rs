@@ -132,6 +132,19 @@ impl Client {
         self.take_transmits(now);
     }
 
+    /// Protects an RTP packet as the DTLS server, with the negotiated profile.
+    pub(crate) fn first_srtp_packet(&self) -> Vec<u8> {
+        let state = self.endpoint.get_connection_state(PEER).expect("connected");
+        let profile = Profile::Aes128Gcm;
+        let material = state.export_keying_material(EXPORTER_LABEL, &[], profile.material_len());
+        let contexts = srtp::server_contexts(profile, material.expect("exports").as_ref());
+        let mut packet = [0x80, 96, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 5, 5, 5, 5].to_vec();
+        packet.resize(16 + srtp::RTP_OVERHEAD_MAX, 0);
+        let (mut sender, _) = contexts.expect("length is right");
+        assert!(sender.protect_rtp(&mut packet, 16).is_some());
+        packet
+    }
+
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.flight.deadline()
     }

@@ -601,3 +601,23 @@ fn nodes_restoring_the_same_snapshot_use_different_dtls_sequence_numbers() {
         assert!(call.run(Duration::from_millis(500), |call| call.opened.len() == 3));
     }
 }
+
+#[test]
+fn authenticated_srtp_replaces_a_lost_finished_of_the_dtls_server() {
+    let mut call = Call::new(Setup::Passive, ChannelPlan::Client, 0.0, 1);
+    assert!(call.run(Duration::from_secs(1), |call| call.client.dtls.connected));
+    call.wire.clear();
+    call.loss = 1.0;
+    let mut packet = call.client.dtls.first_srtp_packet();
+    let mut forged = packet.clone();
+    forged[12] ^= 1;
+    let receiver = call.server.receiver().expect("has keys");
+    assert!(receiver.unprotect_rtp(&mut forged).is_err());
+    call.run(Duration::from_millis(200), |_| false);
+    assert!(call.connections() == 0 && call.server.sender().is_none());
+
+    let receiver = call.server.receiver().expect("has keys");
+    assert!(receiver.unprotect_rtp(&mut packet).is_ok());
+    assert!(call.run(Duration::from_secs(1), |call| call.connections() == 1));
+    assert!(call.server.sender().is_some() && call.server.export().is_some());
+}
