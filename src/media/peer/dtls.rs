@@ -72,7 +72,7 @@ const WRONG_FINGERPRINT: &str = "the client's certificate does not match its SDP
 /// An event that the DTLS layer reports to its `Transport`.
 pub(super) enum DtlsEvent {
     /// The node has sent its Finished as the DTLS client. The client's certificate and signature are verified.
-    Keyed,
+    KeysDerived,
     /// The handshake completed, and the client's certificate matches its SDP fingerprint.
     Connected,
     /// Decrypted application data.

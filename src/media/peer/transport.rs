@@ -614,8 +614,8 @@ impl Transport {
         let mut outcome = Ok(());
         while let Some(event) = self.dtls.poll_event() {
             match event {
-                DtlsEvent::Keyed if !self.dtls.is_in_false_start() => self.start_srtp(),
-                DtlsEvent::Keyed => {
+                DtlsEvent::KeysDerived if !self.dtls.is_in_false_start() => self.start_srtp(),
+                DtlsEvent::KeysDerived => {
                     self.start_srtp();
                     self.sctp.set_dtls_role(true);
                     self.sctp.start(now, true);

@@ -1,5 +1,5 @@
 //! The node's DTLS client role. The remote peer asks for it with `a=setup:passive`, as LiveKit's
-//! Go SDK does, or the node takes it to save a round trip. It then also uses False Start (RFC 7918).
+//! Go SDK does, or the node takes it to save a round trip. Only then does the node use False Start (RFC 7918).
 //!
 //! A DTLS server retransmits its last flight only when it receives our flight with new record
 //! numbers (RFC 6347 §4.2.4). The record number of `Finished` is authenticated, so each repetition is encrypted again.
@@ -24,7 +24,7 @@ const FAILED: &str = "the DTLS handshake failed";
 
 /// The session from the node's Finished until the peer's.
 ///
-/// rtc-dtls sends no data during its handshake. So this encrypts all records of that time, with one counter.
+/// rtc-dtls sends no data during its handshake. So the node encrypts all records of that time itself, with one counter.
 pub(super) struct Unconfirmed {
     session: DtlsSnapshot,
     cipher: Box<dyn CipherSuite>,
@@ -67,14 +67,14 @@ impl Dtls {
         if self.fingerprint != Some(session.client()) {
             return Err(WRONG_FINGERPRINT);
         }
-        let cipher = |is_client| session.cipher(self.certificate.provider(), is_client);
+        let cipher = |is_client| session.cipher(&self.certificate, is_client);
         let plaintext = cipher(false).and_then(|mut peer| peer.decrypt(finished.bytes).ok());
         self.unconfirmed = Some(Box::new(Unconfirmed {
             cipher: cipher(true).ok_or(FAILED)?,
             finished: plaintext.ok_or(FAILED)?.split_off(record::HEADER_LEN),
             session,
         }));
-        self.events.push_back(DtlsEvent::Keyed);
+        self.events.push_back(DtlsEvent::KeysDerived);
         Ok(())
     }
 

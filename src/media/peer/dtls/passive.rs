@@ -14,7 +14,7 @@ use aws_lc_rs::tls_prf::{P_SHA256, Secret};
 use aws_lc_rs::{constant_time, digest};
 use bytes::Bytes;
 use rtc_crypto::{ActiveKeyExchange, KeyExchangeAlgorithm};
-use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
+use rtc_dtls::cipher_suite::CipherSuite;
 
 use super::certificate::{INVALID_CERTIFICATE, check_key_size, public_key};
 use super::message::{self, ClientHello, parse_vector, take_u16, take_vector, vector};
@@ -168,18 +168,10 @@ impl Passive {
                     body(message::CERTIFICATE_VERIFY)?,
                     &self.transcript[..previous_len],
                 )?;
-                let mut cipher = cipher_suite_for_id(CIPHER_SUITE.into()).or(Err(INTERNAL))?;
-                let provider = certificate.provider();
                 let secret = master_secret.as_ref();
-                cipher
-                    .init(
-                        provider,
-                        secret,
-                        &self.client_random,
-                        &self.server_random,
-                        false,
-                    )
-                    .or(Err(INTERNAL))?;
+                let randoms = (&self.client_random[..], &self.server_random[..]);
+                let cipher = record::cipher(certificate, CIPHER_SUITE, secret, randoms, false)
+                    .ok_or(INTERNAL)?;
                 Expected::Finished(Keys {
                     client: client.fingerprint,
                     master_secret,

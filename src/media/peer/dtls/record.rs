@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 
 use super::message::{self, HEADER_LEN as HANDSHAKE_HEADER_LEN};
-use rtc_dtls::cipher_suite::CipherSuite;
+use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
 use rtc_dtls::record_layer::record_layer_header::RecordLayerHeader;
 
+use super::Certificate;
 use crate::discard::Discard;
 
 /// Length of a DTLS record header in bytes.
@@ -117,6 +118,26 @@ pub(super) fn write(content: ContentType, number: u64, payload: &[u8]) -> Vec<u8
     record.extend_from_slice(&(payload.len() as u16).to_be_bytes());
     record.extend_from_slice(payload);
     record
+}
+
+/// Derives the record cipher of the DTLS client or of the DTLS server. `suite` is an IANA identifier.
+pub(super) fn cipher(
+    certificate: &Certificate,
+    suite: u16,
+    master_secret: &[u8],
+    (client_random, server_random): (&[u8], &[u8]),
+    is_client: bool,
+) -> Option<Box<dyn CipherSuite>> {
+    let mut cipher = cipher_suite_for_id(suite.into()).ok()?;
+    let provider = certificate.provider();
+    let derived = cipher.init(
+        provider,
+        master_secret,
+        client_random,
+        server_random,
+        is_client,
+    );
+    derived.ok().and(Some(cipher))
 }
 
 /// Encodes and encrypts a record with the number `sequence` in epoch 1.

@@ -4,16 +4,13 @@
 //! its sequence number cannot be set. This module therefore decodes the state into an identical
 //! struct and keeps only the needed fields. A test checks that both structs match.
 
-use std::sync::Arc;
-
 use minicbor::{Decode, Encode};
 use rkyv::rancor;
-use rtc_crypto::RTCCryptoProvider;
-use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
+use rtc_dtls::cipher_suite::CipherSuite;
 use zeroize::Zeroize;
 
-use super::Fingerprint;
 use super::passive::CIPHER_SUITE;
+use super::{Certificate, Fingerprint, record};
 
 /// Highest DTLS record sequence number, which has 48 bits (RFC 6347 §4.1).
 const SEQUENCE_MAX: u64 = (1 << 48) - 1;
@@ -166,21 +163,17 @@ impl DtlsSnapshot {
     /// Returns the record cipher of the DTLS client or of the DTLS server.
     pub(super) fn cipher(
         &self,
-        provider: Arc<dyn RTCCryptoProvider>,
+        certificate: &Certificate,
         is_client: bool,
     ) -> Option<Box<dyn CipherSuite>> {
-        let mut cipher = cipher_suite_for_id(self.cipher_suite.into()).ok()?;
-        let secret = &self.master_secret;
-        cipher
-            .init(
-                provider,
-                secret,
-                &self.client_random,
-                &self.server_random,
-                is_client,
-            )
-            .ok()?;
-        Some(cipher)
+        let randoms = (&self.client_random[..], &self.server_random[..]);
+        record::cipher(
+            certificate,
+            self.cipher_suite,
+            &self.master_secret,
+            randoms,
+            is_client,
+        )
     }
 
     /// Returns whether the node is the DTLS client.

@@ -16,7 +16,7 @@ fn start(loss: f64, seed: u64) -> Net {
 impl Net {
     fn has_started_early(&self) -> bool {
         let mut events = self.events.iter();
-        events.any(|event| matches!(event, DtlsEvent::Keyed))
+        events.any(|event| matches!(event, DtlsEvent::KeysDerived))
     }
 
     fn run_to_false_start(&mut self) {
