@@ -1,7 +1,7 @@
 //! Sends the leader's heartbeats on aligned timers ([`crate::interval`]), which share their wakeups
 //! with the node's other timers.
 //!
-//! While all members acknowledge in time, the Raft group is steady and the heartbeat interval
+//! While all running members acknowledge in time, the Raft group is steady and the heartbeat interval
 //! doubles. Election timeouts do not change.
 
 use std::time::Duration;
@@ -21,6 +21,8 @@ const STEADY_HEARTBEATS_PER_LEASE: u32 = 3;
 /// The leader doubles its heartbeat interval after all members have responded on time for this
 /// long. The period covers many heartbeats, because delays occur in bursts.
 const STEADY_AFTER: Duration = Duration::from_secs(3);
+/// A member is down after the time of this many heartbeats. More would not reach it, and cost the others CPU time.
+const DOWN_AFTER_HEARTBEATS: u32 = 20;
 
 /// The time between a leader's heartbeats.
 struct Interval {
@@ -46,11 +48,13 @@ impl Interval {
         }
     }
 
-    /// Returns the next heartbeat interval. The interval is lengthened only while all members
-    /// acknowledge in time. `silence` is the age of the latest message that all members
-    /// acknowledged ([`longest_silence`]).
-    fn next(&mut self, now: Instant, silence: Duration) -> Duration {
-        if silence > self.current + self.configured / 2 {
+    /// Returns the next heartbeat interval, from the other members' [`silences`]. The interval is lengthened
+    /// only while all of them acknowledge in time, except those that are down.
+    fn next(&mut self, now: Instant, silences: &[Duration]) -> Duration {
+        let down_after = self.configured * DOWN_AFTER_HEARTBEATS;
+        let running = silences.iter().filter(|silence| **silence < down_after);
+        let longest = running.max().unwrap_or(&Duration::MAX);
+        if *longest > self.current + self.configured / 2 {
             self.late = now;
         }
         let is_steady = now.duration_since(self.late) >= STEADY_AFTER;
@@ -63,17 +67,16 @@ impl Interval {
     }
 }
 
-/// Returns how long the least responsive member has been silent. Silence counts from the send time
+/// Returns how long each other member has been silent. Silence counts from the send time
 /// of the last message that the member acknowledged.
-fn longest_silence(core: &Core) -> Duration {
+fn silences(core: &Core) -> Vec<Duration> {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
     let members = metrics.heartbeat.iter().flatten();
     members
         .filter(|(id, _)| **id != core.config.node)
         .map(|(_, sent)| sent.as_ref().map_or(Duration::MAX, |sent| sent.elapsed()))
-        .max()
-        .unwrap_or(Duration::MAX)
+        .collect()
 }
 
 /// Sends heartbeats while this node leads, until openraft stops.
@@ -91,7 +94,7 @@ pub(crate) async fn run(core: &Core) {
         };
         let mut period = None;
         if leads {
-            period = Some(interval.next(Instant::now(), longest_silence(core)));
+            period = Some(interval.next(Instant::now(), &silences(core)));
             if raft.trigger().heartbeat().await.is_err() {
                 return;
             }
@@ -136,9 +139,13 @@ mod tests {
             (6_200, ms(100), 50, "one heartbeat has no confirmation"),
             (9_150, ms(50), 50, "that was less than three seconds ago"),
             (9_200, ms(50), 100, "steady again"),
-            (9_300, Duration::MAX, 50, "a new member has not answered"),
+            (9_300, Duration::MAX, 50, "no member has answered"),
         ] {
-            assert_eq!(interval.next(start + ms(at), silence), ms(next), "{why}");
+            assert_eq!(interval.next(start + ms(at), &[silence]), ms(next), "{why}");
+        }
+        for (at, silence, next) in [(12_300, 900, 50), (15_300, 3_900, 100)] {
+            let silences = [ms(50), ms(silence)];
+            assert_eq!(interval.next(start + ms(at), &silences), ms(next));
         }
     }
 

@@ -690,7 +690,7 @@ const KEYS: &[Key] = &[
         "cluster.heartbeat",
         "duration",
         "50ms",
-        "Raft heartbeat interval. It doubles while all members respond in time, if `election_timeout_max` is six heartbeats or more. Below 30 ms, a busy machine causes spurious elections.",
+        "Raft heartbeat interval. It doubles while all running members respond in time, if `election_timeout_max` is six heartbeats or more. Below 30 ms, a busy machine causes spurious elections.",
     ),
     cluster(
         "cluster.election_timeout_min",

@@ -138,6 +138,13 @@ impl Liveness {
         self.answered.max(self.confirmed).max(self.skipped_at)
     }
 
+    /// Returns whether the ping stream is open, and [`Self::contact`] is less than `within` ago.
+    #[must_use]
+    pub fn answers(&self, now: Instant, within: Duration) -> bool {
+        let is_recent = |sent| now.saturating_duration_since(sent) < within;
+        self.broke.is_none() && self.contact().is_some_and(is_recent)
+    }
+
     /// Returns whether this node may skip its next ping. Two nodes take turns pinging each other,
     /// one ping per `interval`.
     ///
@@ -277,14 +284,24 @@ impl LivenessTable {
         self.delays.allowance(now)
     }
 
-    /// Returns whether all peers are healthy and this process had no recent scheduling delay. A
-    /// healthy peer has an open ping stream and a [`Liveness::contact`] less than `within` ago.
+    /// Returns whether all peers answer or are down, and this process had no recent scheduling delay.
+    ///
+    /// A peer is down after ten times `within` without any message. Its timeouts have expired by then,
+    /// and the survivors need their CPU time for its calls.
     #[must_use]
     pub fn is_steady(&self, now: Instant, within: Duration) -> bool {
-        let is_recent = |sent| now.saturating_duration_since(sent) < within;
-        let answers =
-            |peer: &Liveness| peer.broke.is_none() && peer.contact().is_some_and(is_recent);
-        self.peers.values().all(answers) && self.delays.recent(now).next().is_none()
+        let is_down = |peer: &Liveness| {
+            let heard = peer.silent_from().max(peer.reached.unwrap_or(peer.since));
+            now.saturating_duration_since(heard) >= within * 10
+        };
+        (self.peers.values()).all(|peer| peer.answers(now, within) || is_down(peer))
+            && self.delays.recent(now).next().is_none()
+    }
+
+    /// Returns whether every peer [answers](Liveness::answers).
+    #[must_use]
+    pub fn all_answer(&self, now: Instant, within: Duration) -> bool {
+        self.peers.values().all(|peer| peer.answers(now, within))
     }
 
     /// Returns whether this node should ask the others for permission to skip pings. It asks only
@@ -534,6 +551,11 @@ mod tests {
         answer(&mut table, 3_400);
         assert!(!is_steady(&table, 3_400), "this process was late");
         assert!(is_steady(&table, 3_500));
+        assert!(!is_steady(&table, 4_850));
+        assert!(is_steady(&table, 4_900), "the node is down");
+        assert!(!table.all_answer(start + ms(4_900), ms(150)));
+        table.record_link_message(node, BootId(7), None, start + ms(5_000));
+        assert!(!is_steady(&table, 5_000), "a detour reaches it");
     }
 
     const INTERVAL: Duration = Duration::from_millis(100);

@@ -35,7 +35,7 @@ pub async fn watch(
     loop {
         let steps = tokio::select! {
             _ = ticker.tick() => {
-                if detours.is_idle() && ticker.is_steady() {
+                if detours.is_idle() && ticker.all_answer() {
                     continue;
                 }
                 detours.tick(Instant::now(), &peers(&group, &mesh, &liveness))

@@ -105,8 +105,12 @@ impl SharedLiveness {
         lock(&self.table).honor_previous_grace();
     }
 
-    /// Returns whether all other nodes responded recently, and this process had no recent
-    /// scheduling delay. See [`LivenessTable::is_steady`].
+    /// See [`LivenessTable::all_answer`].
+    pub(super) fn all_answer(&self, within: Duration) -> bool {
+        lock(&self.table).all_answer(Instant::now(), within)
+    }
+
+    /// See [`LivenessTable::is_steady`].
     pub(super) fn is_steady(&self, within: Duration) -> bool {
         lock(&self.table).is_steady(Instant::now(), within)
     }

@@ -1,6 +1,6 @@
 //! The adaptive timer that schedules the node liveness checks in [`crate::control`].
 //!
-//! While all nodes respond, it ticks once per ping, because no timeout can expire sooner. It ticks
+//! While all nodes respond or are down, it ticks once per ping, because no timeout can expire sooner. It ticks
 //! faster after a missing ping response or a stall of this process.
 
 use std::time::Duration;
@@ -47,17 +47,21 @@ impl Ticker {
         self.due = self.due.min(next_aligned_tick(INTERVAL_MIN));
     }
 
-    /// Returns whether all nodes respond to pings and this process has not stalled.
+    /// Returns whether all nodes respond to pings.
     #[must_use]
-    pub fn is_steady(&self) -> bool {
-        self.liveness.is_steady(self.ping_interval * 3 / 2)
+    pub fn all_answer(&self) -> bool {
+        self.liveness.all_answer(self.answer_within())
+    }
+
+    fn answer_within(&self) -> Duration {
+        self.ping_interval * 3 / 2
     }
 
     /// Waits for the next tick and returns its scheduled interval. Cancel safe.
     pub async fn tick(&mut self) -> Duration {
         // Tick sooner if a ping response is late: a node becomes suspect after half the failure
         // timeout.
-        if !self.is_steady() {
+        if !self.liveness.is_steady(self.answer_within()) {
             self.run_soon();
         }
         // A caller starts a new wait after each event, such as a new peer's first response.
