@@ -25,8 +25,8 @@ struct Level {
     pressure: [(u64, u32); 2],
 }
 
-/// The pauses are whole audio frames. No call is admitted for the last two. The last one absorbs a takeover, and
-/// only the loss of a node starts it.
+/// The pauses are whole audio frames. The last one absorbs a takeover: only the loss of a node starts it,
+/// and it admits no call.
 const LEVELS: [Level; 5] = [
     Level {
         pause: Duration::ZERO,
@@ -40,14 +40,14 @@ const LEVELS: [Level; 5] = [
     },
     Level {
         pause: Duration::from_millis(40),
-        uses: 55..96,
-        pressure: [(0, 0), (88, FULL)],
+        uses: 55..90,
+        pressure: [(0, 0), (96, FULL)],
     },
     Level {
         pause: Duration::from_millis(60),
         uses: 70..u64::MAX,
         // Without a reserve, this node is no place for another node's paused rooms.
-        pressure: [(80, FULL), (90, PAUSING)],
+        pressure: [(80, 60), (90, PAUSING)],
     },
     Level {
         pause: Duration::from_millis(180),
@@ -105,9 +105,14 @@ impl Quota {
         }
     }
 
-    /// Whether the process is throttled, and its use alone leads to no longer pause.
+    /// Whether the use alone leads to no longer pause.
+    pub(super) const fn is_at_last_step(&self) -> bool {
+        LEVELS[self.level].uses.end == u64::MAX
+    }
+
+    /// Whether the process is throttled even so.
     pub(super) const fn is_used_up(&self) -> bool {
-        LEVELS[self.level].uses.end == u64::MAX && self.used >= USED_UP
+        self.is_at_last_step() && self.used >= USED_UP
     }
 
     pub(super) const fn percent(&self) -> u32 {

@@ -119,10 +119,11 @@ fn node_at_its_cpu_quota_reads_in_larger_batches_before_it_is_full() {
         (100, 1, 20, 38),
         (51, 3, 20, 33),
         (90, 2, 40, SPARE),
-        (88, 3, 40, FULL),
+        (88, 3, 40, 64),
         (100, 4, 60, PAUSING),
-        (75, 4, 60, FULL),
-        (66, 4, 40, 52),
+        (85, 4, 60, FULL),
+        (75, 4, 60, 60),
+        (66, 4, 40, 48),
         (20, 7, 0, 8),
     ] {
         for _ in 0..seconds {
@@ -183,7 +184,7 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
         (true, 80, 1, 60, 51),
         (true, 100, 2, 60, MAX),
         (true, 92, 2, 60, PAUSING),
-        (true, 80, 2, 60, FULL),
+        (true, 80, 2, 60, 60),
         (false, 100, 3, 60, PAUSING),
         (true, 100, 1, 180, MAX),
         (false, 85, 4, 180, FULL),
@@ -198,6 +199,9 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
             };
             gauge.sample_resources(now, resources);
             gauge.sample_region(now, has_lost_node);
+        }
+        if has_lost_node && seconds > 1 {
+            assert!(gauge.admission(0, 0).percent >= FULL, "{percent} %");
         }
         assert_eq!(
             (gauge.read_pause(), gauge.shedding(false)),
