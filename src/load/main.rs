@@ -42,6 +42,7 @@ struct Arguments {
         long,
         env = "LIVEKIT_API_SECRET",
         default_value = "secret",
+        value_parser = clap::builder::NonEmptyStringValueParser::new(),
         hide_env_values = true
     )]
     api_secret: String,

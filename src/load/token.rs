@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 /// Returns a token with these video grants, signed with an API key and its secret. It lasts an hour.
 ///
 /// # Panics
-/// If the wall clock is before 1970.
+/// If the secret is empty, or the wall clock is before 1970.
 #[must_use]
 pub fn sign((key, secret): (&str, &str), identity: &str, grants: &Value) -> String {
     let now = SystemTime::now()
@@ -18,10 +18,6 @@ pub fn sign((key, secret): (&str, &str), identity: &str, grants: &Value) -> Stri
     let claims = json!({
         "iss": key, "sub": identity, "nbf": now - 5, "exp": now + 3600, "video": grants,
     });
-    jsonwebtoken::encode(
-        &Header::default(),
-        &claims,
-        &EncodingKey::from_secret(secret.as_bytes()),
-    )
-    .expect("claims are JSON")
+    let key = EncodingKey::from_secret(secret.as_bytes()).expect("the secret is not empty");
+    jsonwebtoken::encode(&Header::default(), &claims, &key).expect("claims are JSON")
 }

@@ -427,7 +427,7 @@ pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, Token
     }
     let claims: Claims = serde_json::from_value(payload).map_err(|_| TokenError::Malformed)?;
     let secret = keys.secret(&claims.iss).ok_or(TokenError::UnknownKey)?;
-    let key = DecodingKey::from_secret(secret.as_bytes());
+    let key = DecodingKey::from_secret(secret.as_bytes()).map_err(|_| TokenError::Signature)?;
     match jsonwebtoken::crypto::verify(signature, message.as_bytes(), &key, Algorithm::HS256) {
         Ok(true) => {}
         Ok(false) | Err(_) => return Err(TokenError::Signature),
@@ -514,7 +514,7 @@ pub fn create(mut claims: Claims, key: &str, secret: &str) -> Result<String, Tok
     let mut token = URL_SAFE_NO_PAD.encode(br#"{"alg":"HS256","typ":"JWT"}"#);
     token.push('.');
     URL_SAFE_NO_PAD.encode_string(payload, &mut token);
-    let key = EncodingKey::from_secret(secret.as_bytes());
+    let key = EncodingKey::from_secret(secret.as_bytes()).map_err(|_| TokenError::Signing)?;
     let signature = jsonwebtoken::crypto::sign(token.as_bytes(), &key, Algorithm::HS256)
         .map_err(|_| TokenError::Signing)?;
     token.push('.');

@@ -108,7 +108,7 @@ fn large_token(bytes: usize) -> Result<String> {
         "iss": token::KEY, "sub": "large", "exp": now + 600, "metadata": "m".repeat(bytes),
         "video": { "roomJoin": true, "room": ROOM },
     });
-    let key = EncodingKey::from_secret(token::SECRET.as_bytes());
+    let key = EncodingKey::from_secret(token::SECRET.as_bytes())?;
     Ok(jsonwebtoken::encode(&Header::default(), &claims, &key)?)
 }
 

@@ -39,7 +39,7 @@ fn signed_json(header: &str, payload: &str) -> String {
         URL_SAFE_NO_PAD.encode(header),
         URL_SAFE_NO_PAD.encode(payload)
     );
-    let key = EncodingKey::from_secret(b"secret");
+    let key = EncodingKey::from_secret(b"secret").expect("a secret");
     let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::HS256);
     format!("{message}.{}", signature.expect("signed"))
 }
@@ -65,7 +65,7 @@ fn token_encoded_by_pyjwt_is_accepted() {
     // The header and payload come from PyJWT, which the Python server SDK uses.
     let token = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJpc3MiOiJkZXZrZXkiLCJleHAiOjIwMDAwMDAwMDAsInN1YiI6ImFsaWNlIn0.";
     let message = token.trim_end_matches('.');
-    let key = EncodingKey::from_secret(b"secret");
+    let key = EncodingKey::from_secret(b"secret").expect("a secret");
     let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::HS256);
     let token = format!("{token}{}", signature.expect("signed"));
     assert_eq!(
