@@ -6,6 +6,7 @@ import asyncio
 import json
 import pathlib
 import shutil
+import subprocess
 import tarfile
 
 import pytest
@@ -84,6 +85,8 @@ async def write_release(cluster):
     """Kills the node during two calls, so that the files also have participants and tracks."""
     node, folder = cluster.node(1), RELEASES / cluster.cli("--version").stdout.split()[1]
     folder.mkdir(parents=True)
+    # tests/previous.sh builds this commit for the next version's upgrade test.
+    (folder / "commit").write_bytes(subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=RELEASES))
     await fill(cluster, ROOMS[0])
     async with together(Client(cluster.url(1), ROOMS[0], "anna")) as (anna,):
         await anna.publish_tone(440)
