@@ -4,7 +4,7 @@
 # By default, the muxer repeats its STUN binding request until it has a response. With `whip_flags=dtls_active`,
 # it starts DTLS about 50 ms after the first request, with or without a response, and sends no further request.
 # RFC 8489, section 6.2.1, asks for retransmissions. An ICE-lite server learns the client's address only from
-# that request, so the session does not connect if that one datagram is lost.
+# that request, so the muxer raises an error after about a minute if that one datagram is lost.
 #
 # The server below answers the offer, and lists the datagrams of the first half second.
 #

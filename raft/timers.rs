@@ -21,7 +21,7 @@ const STEADY_HEARTBEATS_PER_LEASE: u32 = 3;
 /// The leader doubles its heartbeat interval after all members have responded on time for this
 /// long. The period covers many heartbeats, because delays occur in bursts.
 const STEADY_AFTER: Duration = Duration::from_secs(3);
-/// A member is down after the time of this many heartbeats. More would not reach it, and cost the others CPU time.
+/// A member is down after a silence of this many heartbeat intervals. Faster heartbeats would then only cost CPU time.
 const DOWN_AFTER_HEARTBEATS: u32 = 20;
 
 /// The time between a leader's heartbeats.

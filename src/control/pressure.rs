@@ -300,7 +300,7 @@ impl Gauge {
             let lacking = (8 * DISK_RESERVE).saturating_sub(free);
             scale(lacking, &[(0, 0), (7 * DISK_RESERVE, FULL)])
         });
-        // After a loss, what the last step saves belongs to the lost node's calls.
+        // While a node is lost, its calls need the CPU time that the longest pauses save. So no new call gets it.
         let is_reserved = self.has_lost_node && self.quota.is_at_last_step();
         let least = if is_reserved { FULL } else { 0 };
         self.set(Cause::CpuLimit, self.quota.percent().max(least));

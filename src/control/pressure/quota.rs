@@ -105,12 +105,12 @@ impl Quota {
         }
     }
 
-    /// Whether the use alone leads to no longer pause.
+    /// Whether more CPU use would not lengthen the read pause.
     pub(super) const fn is_at_last_step(&self) -> bool {
         LEVELS[self.level].uses.end == u64::MAX
     }
 
-    /// Whether the process is throttled even so.
+    /// Whether the kernel throttles the process, although it is [at the last step](Self::is_at_last_step).
     pub(super) const fn is_used_up(&self) -> bool {
         self.is_at_last_step() && self.used >= USED_UP
     }

@@ -1,7 +1,7 @@
 //! The adaptive timer that schedules the node liveness checks in [`crate::control`].
 //!
-//! While all nodes respond or are down, it ticks once per ping, because no timeout can expire sooner. It ticks
-//! faster after a missing ping response or a stall of this process.
+//! While all nodes respond or are down, it ticks once per ping, because no timeout can expire sooner.
+//! It ticks faster after a missing ping response or a stall of this process.
 
 use std::time::Duration;
 
