@@ -99,12 +99,23 @@ impl Diagnosis {
             && self.now.0 < latest.end.0 + IN_USE_MS
     }
 
-    /// Like [`Self::is_in_use`], if the nodes in `unreachable` have not answered. A relay's last good
-    /// sample says nothing once one of its ends is gone.
+    /// Like [`Self::is_in_use`], but a good relay also needs a sender that reports a source of its media.
+    /// A dead or restarted sender reports none, while the receiver's last sample is still recent.
     #[must_use]
-    pub fn is_current(&self, ends: &Ends, latest: &Interval, unreachable: &[NodeId]) -> bool {
-        let has_lost_end = matches!(ends, Ends::Relay(from, to) if unreachable.contains(from) || unreachable.contains(to));
-        self.is_in_use(latest) && (latest.symptom.is_some() || !has_lost_end)
+    pub fn is_current(&self, ends: &Ends, latest: &Interval) -> bool {
+        let has_sender = match ends {
+            Ends::Relay(from, _) => self.receives_media(*from),
+            Ends::Uplink(..) | Ends::Downlink(..) => true,
+        };
+        self.is_in_use(latest) && (latest.symptom.is_some() || has_sender)
+    }
+
+    /// Whether an uplink or relay that is in use ends at `node`.
+    fn receives_media(&self, node: NodeId) -> bool {
+        self.hops.iter().any(|(ends, history)| {
+            matches!(ends, Ends::Uplink(_, to) | Ends::Relay(_, to) if *to == node)
+                && history.series.last().is_some_and(|one| self.is_in_use(one))
+        })
     }
 
     fn find_problems(&self) -> Vec<Problem> {

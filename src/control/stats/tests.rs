@@ -299,18 +299,24 @@ fn clients_cannot_grow_the_history_with_tracks_or_joins() {
 }
 
 #[test]
-fn good_relay_is_not_current_once_one_of_its_nodes_is_gone() {
+fn good_relay_is_not_current_once_its_sender_has_died_or_restarted() {
     let mut call = Call::new();
     call.join(2, "ben");
     call.run(2, None);
-    let diagnosis = call.diagnose("ben");
-    let current = |unreachable: &[NodeId]| {
+    let current = |call: &Call| {
+        let diagnosis = call.diagnose("ben");
         let hops = diagnosis.hops.iter().filter(|(ends, history)| {
-            let latest = history.series.last().expect("has a sample");
-            diagnosis.is_current(ends, latest, unreachable)
+            diagnosis.is_current(ends, history.series.last().expect("has a sample"))
         });
-        hops.count()
+        hops.map(|(ends, _)| ends.clone()).collect::<Vec<_>>()
     };
-    assert_eq!(current(&[]), 4);
-    assert_eq!(current(&[NodeId(2)]), 2);
+    assert_eq!(current(&call).len(), 4);
+    call.nodes[1] = History::new(NodeId(2));
+    assert_eq!(
+        current(&call),
+        [
+            Ends::Uplink("anna".into(), NodeId(1)),
+            Ends::Downlink("ben".into(), NodeId(3))
+        ]
+    );
 }

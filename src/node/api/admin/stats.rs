@@ -37,7 +37,7 @@ impl AdminService {
             hops: diagnosis
                 .hops
                 .iter()
-                .map(|(ends, history)| hop(&diagnosis, ends, history, &unreachable))
+                .map(|(ends, history)| hop(&diagnosis, ends, history))
                 .collect(),
             unreachable_nodes: unreachable.iter().map(|node| node.0).collect(),
         })
@@ -108,12 +108,7 @@ fn session(session: &SessionHistory) -> proto::SessionStats {
     }
 }
 
-fn hop(
-    diagnosis: &Diagnosis,
-    ends: &Ends,
-    history: &HopHistory,
-    unreachable: &[NodeId],
-) -> proto::HopStats {
+fn hop(diagnosis: &Diagnosis, ends: &Ends, history: &HopHistory) -> proto::HopStats {
     let (kind, identity, from_node, to_node) = match ends {
         Ends::Uplink(identity, node) => (
             proto::HopKind::Uplink,
@@ -129,11 +124,7 @@ fn hop(
             None,
         ),
     };
-    let current = |latest: &Interval| {
-        diagnosis
-            .is_current(ends, latest, unreachable)
-            .then(|| interval(latest))
-    };
+    let current = |latest: &Interval| diagnosis.is_current(ends, latest).then(|| interval(latest));
     let tracks = history.tracks.iter().map(|track| proto::TrackStats {
         sid: track.track.to_string(),
         kind: convert::kind(track.kind).into(),
