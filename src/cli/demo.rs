@@ -12,6 +12,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
@@ -38,6 +39,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The distance from LiveKit's port 7880 to the usual admin port, 7891.
 const ADMIN_OFFSET: u16 = 11;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Hides the nodes' logs once the user stops the demo. All nodes stop together, so each warns about a lost quorum.
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
 #[derive(Args)]
 pub(crate) struct DemoArgs {
@@ -135,6 +139,7 @@ async fn supervise(args: DemoArgs) -> anyhow::Result<()> {
         _ = terminate.recv() => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
     };
+    IS_STOPPING.store(result.is_ok(), Ordering::Relaxed);
     stop(&mut members).await;
     result
 }
@@ -255,7 +260,9 @@ fn start(member: &Member) -> anyhow::Result<Child> {
             .lines()
             .map_while(Result::ok)
         {
-            let _ = writeln!(std::io::stderr(), "node {number}: {line}");
+            if !IS_STOPPING.load(Ordering::Relaxed) {
+                let _ = writeln!(std::io::stderr(), "node {number}: {line}");
+            }
         }
     });
     Ok(child)

@@ -3,7 +3,7 @@
 //! An ineffective security setting, such as an empty token, is a startup error. The error message
 //! includes the configuration key and the fix.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use serde_norway::Value;
@@ -97,11 +97,22 @@ impl Config {
         self.check_secrets()
     }
 
+    /// Returns the warning about an API secret that can be guessed. Development mode accepts any secret.
+    /// The demo chooses its secret, and needs none while only this machine can present a token.
+    #[must_use]
+    pub fn weak_secret(&self) -> Option<ConfigError> {
+        let is_local_demo = self.demo && self.bind_addresses == [Ipv4Addr::LOCALHOST];
+        if self.development || is_local_demo {
+            return None;
+        }
+        self.check_secrets().err()
+    }
+
     /// Checks that no API secret can be guessed.
     ///
     /// # Errors
     /// A secret is short, or an example.
-    pub fn check_secrets(&self) -> Result<(), ConfigError> {
+    fn check_secrets(&self) -> Result<(), ConfigError> {
         check_api_keys(&self.keys, PUBLIC_API_SECRET_MIN)
     }
 }

@@ -179,6 +179,22 @@ fn short_api_secrets_need_development_mode_or_private_addresses() {
 }
 
 #[test]
+fn weak_secret_gets_a_warning_except_in_a_local_demo() {
+    for (settings, is_weak) in [
+        ("", true),
+        ("demo:\n  enabled: true\n", true),
+        ("bind_addresses: [127.0.0.1]\n", true),
+        (
+            "demo:\n  enabled: true\nbind_addresses: [127.0.0.1]\n",
+            false,
+        ),
+    ] {
+        let config = load(&format!("{settings}keys:\n  devkey: secret\n")).expect(settings);
+        assert_eq!(config.weak_secret().is_some(), is_weak, "{settings}");
+    }
+}
+
+#[test]
 fn per_node_limits_are_validated_and_do_not_affect_the_config_hash() {
     let config = load(
         "limit:\n  max_connections: 5\n  proxy_addresses: [10.0.0.0/8, '::1']\n  request_timeout: 3s\n",

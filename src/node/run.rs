@@ -5,7 +5,7 @@
 //! and serves HTTP.
 
 use std::mem::ManuallyDrop;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -152,11 +152,7 @@ impl Node {
         let external = external_ip::discover(&config).await?;
         let addresses = Addresses::of(&config, &ports, external).await?;
         config.check_public(&addresses.candidates)?;
-        // `flotilla demo` chooses its own secret, and only this machine can present a token.
-        let is_local_demo = config.demo && config.bind_addresses == [Ipv4Addr::LOCALHOST];
-        if !(config.development || is_local_demo)
-            && let Err(weakness) = config.check_secrets()
-        {
+        if let Some(weakness) = config.weak_secret() {
             warn!("{weakness}");
         }
         let redis = Redis::of(&config, bootstrap == BootstrapMode::IfNew)?;

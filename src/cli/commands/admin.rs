@@ -210,7 +210,7 @@ enum AdminCommand {
         /// ID of the draining node.
         node: u64,
     },
-    /// Remove a node permanently and move its participants.
+    /// Remove a node permanently and move its participants, as `flotilla cluster remove` does.
     RemoveNode {
         /// ID of the node to remove.
         node: u64,

@@ -117,5 +117,8 @@ def run_demo(tmp_path, name, *arguments):
             FLOTILLA_DEMO_CLIENT=str(pathlib.Path(__file__).resolve().parent / "demo_client.py"),
         )
     finally:
+        before = pathlib.Path(log.name).read_text()
         demo.send_signal(signal.SIGINT)
         demo.wait(20)
+    assert "can be guessed" not in before
+    assert "cannot commit" not in pathlib.Path(log.name).read_text().removeprefix(before)
