@@ -12,6 +12,7 @@ from join_latency import SDKS, SERVERS, delayed_link, start_server
 from media import Client, together, token, until
 from test_narrow_downlinks import CAMERA, FITS_MIDDLE, TOP, Participant
 from test_packet_loss import RTP
+from test_regions import call
 from whip import libdatachannel, libdatachannel_player, write_clip
 
 pytestmark = pytest.mark.no_colocation
@@ -282,6 +283,8 @@ def test_whip_and_whep_clients_have_hops(cluster, room, tmp_path):
 @pytest.mark.long
 def test_any_region_answers_about_a_viewer(room):
     async def scenario(cluster):
+        # This waits until all regions know the room. Otherwise ben's region could open it too, and count no participant before him.
+        await call(cluster, 1, "CreateRoom", room, name=room)
         async with together(Client(cluster.url(1), room, "anna")) as (anna,):
             await anna.publish_tone(440)
             async with together(Client(cluster.url(2), room, "ben", can_publish=False)):
@@ -333,17 +336,19 @@ def test_hop_without_any_media_is_named(networks, room, hop):
 
 @pytest.mark.long
 @pytest.mark.alone("needs a node without other stalls")
-def test_stalled_node_and_publisher_that_cannot_resume_are_named(own_cluster, room):
-    command = command_on(own_cluster, 2, room)
-
-    async def scenario():
-        async with together(Client(own_cluster.url(1), room, "anna"), Client(own_cluster.url(2), room, "ben")) as (anna, _):
+def test_stalled_node_and_publisher_that_cannot_resume_are_named(room):
+    async def scenario(cluster):
+        command = command_on(cluster, 2, room)
+        async with together(Client(cluster.url(1), room, "anna"), Client(cluster.url(2), room, "ben")) as (anna, _):
             await anna.publish_tone(440)
             await answer(command, "ben", carries(*HOPS))
-            with own_cluster.node(2).frozen():
+            with cluster.node(2).frozen():
                 await asyncio.sleep(0.8)
             await answer(command, "ben", says("bad node 2: stalls"))
-            own_cluster.node(1).kill()
-            await answer(command, "ben", lambda stats: re.match("bad uplink from anna to node [23]: no packets", stats["diagnosis"]))
+            cluster.node(1).kill()
+            silence = r"bad relay from node [13] to node 2: no packets .*\(node 1 does not answer\)"
+            await answer(command, "ben", lambda stats: re.match(silence, stats["diagnosis"]))
 
-    asyncio.run(scenario())
+    # With a standby, the SDK closes its connection there after the failed resume, and anna leaves the room at once.
+    with Cluster.running(colocate=False, settings={"rtc": {"standby_candidate": False}}) as cluster:
+        asyncio.run(scenario(cluster))
