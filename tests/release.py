@@ -11,9 +11,11 @@ import dataclasses
 import datetime
 import hashlib
 import json
+import math
 import os
 import pathlib
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -26,9 +28,12 @@ TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resol
 SOURCES = ["Cargo.toml", "Cargo.lock", ".cargo", "src", "raft", "storage", ":!*.md", ":!*/tests.rs", ":!*/tests/*"]
 MAKE = "make --old-file=build --old-file=setup --old-file=setup-long"
 PYTEST = "tests/interop/.venv/bin/python -m pytest -ra -p no:cacheprovider"
+LONG_TESTS = "tests/interop/python/"
 FAMILIES = ["partition", "process", "network", "clock", "power", "disk", "starvation", "overload", "members", "combined"]
 # A file with more long tests than this makes one check for each function.
 TESTS_PER_CHECK = 12
+# A function with more cases than this makes several checks, so that each ends within its time limit.
+CASES_PER_CHECK = 50
 SKIPPED = re.compile(rb"\b[1-9][0-9]* (skipped|ignored)\b")
 
 
@@ -52,7 +57,7 @@ def checks(long_tests):
 
     def long(is_early):
         names = (name for name in long_tests if name.startswith(("test_orchestrator", "test_standby")) == is_early)
-        return [Check(name, f"{PYTEST} -m long tests/interop/python/{name}") for name in names]
+        return [Check(name, f"{PYTEST} -m long {shlex.join(long_tests[name])}") for name in names]
 
     return [
         Check("100 kills", f"{MAKE} failover FAULTS=kill-follower,kill-leader ROUNDS=50", every_build=True, minutes=40),
@@ -78,12 +83,21 @@ def output(*command):
 
 
 def long_tests():
-    """Returns pytest's names of the files with long tests, or of their functions if a file has many."""
-    files = collections.defaultdict(list)
-    listed = output(*PYTEST.split(), "--collect-only", "-q", "-m", "long", "tests/interop/python")
-    for file, function in re.findall(r"(test_\w+\.py)::(\w+)", listed):
-        files[file].append(f"{file}::{function}")
-    return [name for file, tests in files.items() for name in ([file] if len(tests) <= TESTS_PER_CHECK else dict.fromkeys(tests))]
+    """Returns the pytest arguments of each check of long tests: a file, a function, or a part of a function's cases."""
+    files = collections.defaultdict(lambda: collections.defaultdict(list))
+    listed = output(*PYTEST.split(), "--collect-only", "-q", "-m", "long", LONG_TESTS)
+    for case, function, file in re.findall(rf"^({LONG_TESTS}((\w+\.py)::\w+).*)", listed, re.MULTILINE):
+        files[file][function].append(case)
+    arguments = {}
+    for file, functions in files.items():
+        if sum(map(len, functions.values())) <= TESTS_PER_CHECK:
+            arguments[file] = [LONG_TESTS + file]
+            continue
+        for function, cases in functions.items():
+            count = math.ceil(len(cases) / CASES_PER_CHECK)
+            for part in range(count):
+                arguments[function if count == 1 else f"{function}, part {part + 1}"] = cases[part::count]
+    return arguments
 
 
 def source_hash():
