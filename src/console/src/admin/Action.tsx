@@ -38,16 +38,19 @@ export function Action(request: Request) {
 
 /** Holds the open dialog outside the lists, so that no update can change its subject. */
 export function Confirmations({ children }: { children: ReactNode }) {
-  const [request, setRequest] = useState<Request | null>(null);
+  const [request, setRequest] = useState<(Request & { key: number }) | null>(null);
+  // A browser reports a closed dialog a moment later. The key keeps that report from ending a newer dialog.
+  const ask = (next: Request) => setRequest((open) => ({ ...next, key: (open?.key ?? 0) + 1 }));
+  const close = () => setRequest((open) => (open === request ? null : open));
   const [done, setDone] = useState<Request | null>(null);
   useEffect(() => {
     const timer = setTimeout(() => setDone(null), DONE_SHOWN_MS);
     return () => clearTimeout(timer);
   }, [done]);
   return (
-    <Ask value={setRequest}>
+    <Ask value={ask}>
       {children}
-      {request && <Dialog request={request} onClose={() => setRequest(null)} onDone={() => setDone(request)} />}
+      {request && <Dialog key={request.key} request={request} onClose={close} onDone={() => setDone(request)} />}
       <div id="done" role="status">
         {done && <Name>{`${done.verb} ${done.subject}: done`}</Name>}
       </div>
