@@ -98,7 +98,7 @@ impl Config {
     }
 
     /// Returns the warning about an API secret that can be guessed. Development mode accepts any secret.
-    /// The demo chooses its secret, and needs none while only this machine can present a token.
+    /// A demo on loopback gets no warning, because only this machine can present a token to it.
     #[must_use]
     pub fn weak_secret(&self) -> Option<ConfigError> {
         let is_local_demo = self.demo && self.bind_addresses == [Ipv4Addr::LOCALHOST];

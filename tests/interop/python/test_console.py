@@ -220,7 +220,7 @@ async def check_mute_and_removal(console, anna, viewer):
     await console.press("button", "Mute the microphone of anna")
     # The dialog opens with the focus on Cancel.
     await console.shows("dialog :focus", "Cancel")
-    # It opens again, even before the browser has reported its closing.
+    # The button opens the dialog again, even before the browser has fired the `close` event.
     await console.page.evaluate("for (const button of ['dialog footer button', '#tracks td button']) document.querySelector(button).click()")
     await console.shows("dialog :focus", "Cancel")
     await console.page.keyboard.press("Enter")

@@ -283,7 +283,7 @@ def test_whip_and_whep_clients_have_hops(cluster, room, tmp_path):
 @pytest.mark.long
 def test_any_region_answers_about_a_viewer(room):
     async def scenario(cluster):
-        # This waits until all regions know the room. Otherwise ben's region could open it too, and count no participant before him.
+        # `CreateRoom` waits until all regions know the room. Otherwise ben's region could create it too, and admit him as a logged participant.
         await call(cluster, 1, "CreateRoom", room, name=room)
         async with together(Client(cluster.url(1), room, "anna")) as (anna,):
             await anna.publish_tone(440)

@@ -39,8 +39,9 @@ export function Action(request: Request) {
 /** Holds the open dialog outside the lists, so that no update can change its subject. */
 export function Confirmations({ children }: { children: ReactNode }) {
   const [request, setRequest] = useState<(Request & { key: number }) | null>(null);
-  // A browser reports a closed dialog a moment later. The key keeps that report from ending a newer dialog.
+  // A browser fires `close` a moment after a dialog has closed. A request in that time needs a new element, and so a new key.
   const ask = (next: Request) => setRequest((open) => ({ ...next, key: (open?.key ?? 0) + 1 }));
+  // A late `close` event must not end a newer request.
   const close = () => setRequest((open) => (open === request ? null : open));
   const [done, setDone] = useState<Request | null>(null);
   useEffect(() => {
