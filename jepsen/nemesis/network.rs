@@ -24,7 +24,8 @@ pub(super) fn inject(
 ) -> Result<Injected> {
     let (pairs, hit, description) = affected_links(class, world, target, rng)?;
     let mut injected = Injected::of(hit, description);
-    if class == FaultClass::NodeLoss {
+    // No room moves to a node that was sick a short time ago, so that rooms do not move back and forth.
+    if class == FaultClass::NodeLoss && world.has_healthy_peer(target)? {
         injected.undo.push(super::Undo::ExpectEmpty(target));
     }
     if class == FaultClass::Flapping {

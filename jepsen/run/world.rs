@@ -277,6 +277,19 @@ impl World {
             .context("the node's participants")
     }
 
+    /// Returns whether another node than `id` neither is sick nor was a short time ago.
+    pub(crate) fn has_healthy_peer(&self, id: u64) -> Result<bool> {
+        let status = self.admin_elsewhere(id, &["status"])?;
+        let nodes = status["nodes"].as_array().context("a list")?;
+        for peer in nodes.iter().filter(|node| node["node"] != id) {
+            let cause = peer["pressure"]["cause"].as_str();
+            if cause.context("the cause of a node's pressure")? != "packet_loss" {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Picks a random node with `role`, or any node if none has it.
     ///
     /// # Errors

@@ -443,11 +443,9 @@ async fn read(config: Arc<ProbeConfig>) -> Vec<ReaderSession> {
         while client.is_connected() && client.resumes() == 0 && !config.context.is_released() {
             tokio::select! {
                 Some(message) = client.messages.recv() => {
-                    // Messages may be missing after the reader resumes, so end the session here.
-                    if client.resumes() > 0 {
-                        break;
-                    }
-                    if let Some(number) = number(&message) {
+                    // The new home's FORWARD TSN makes this crate deliver the messages behind a gap. That can
+                    // precede the end of the resume, and the reader leaves before the replay fills the gap.
+                    if client.resume_attempts() == 0 && let Some(number) = number(&message) {
                         session.numbers.push(number);
                         progress.read.fetch_max(number, Ordering::Relaxed);
                     }

@@ -151,8 +151,15 @@ pub struct Client {
     requests: mpsc::Sender<Request>,
     publishes: mpsc::Sender<Publish>,
     channels: peer::Channels,
-    resumes: Arc<AtomicU32>,
+    resumes: Arc<Resumes>,
     driver: JoinHandle<Result<()>>,
+}
+
+/// A session's counters of resumes.
+#[derive(Default)]
+struct Resumes {
+    attempted: AtomicU32,
+    completed: AtomicU32,
 }
 
 struct Publish {
@@ -264,7 +271,7 @@ impl Client {
         let (up, is_up) = oneshot::channel();
         let peers = peer::Peers::new(&options, packet_in, message_in, up).await?;
         let channels = peers.channels.clone();
-        let resumes = Arc::new(AtomicU32::new(0));
+        let resumes = Arc::new(Resumes::default());
         let server_interval =
             Duration::from_secs(u64::try_from(join.ping_interval.max(1)).unwrap_or(5));
         let ping_every = options.ping_every.unwrap_or(server_interval);
@@ -347,7 +354,13 @@ impl Client {
     /// Returns the number of successful resumes.
     #[must_use]
     pub fn resumes(&self) -> u32 {
-        self.resumes.load(Ordering::Relaxed)
+        self.resumes.completed.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of resume requests. A node can take the session over before such a request has succeeded.
+    #[must_use]
+    pub fn resume_attempts(&self) -> u32 {
+        self.resumes.attempted.load(Ordering::Relaxed)
     }
 
     /// Publishes one stream of RTP packets; `mime` is `audio/opus` or `video/vp8`.
@@ -453,7 +466,7 @@ struct Driver {
     options: Options,
     sid: String,
     token: watch::Sender<String>,
-    resumes: Arc<AtomicU32>,
+    resumes: Arc<Resumes>,
     /// Arrival time of the last signal response.
     last_response_at: Instant,
     /// Deadline for the peer connections to reconnect after a resume.

@@ -150,6 +150,7 @@ impl Driver {
                     last = Some(format!("{url} fails its health check"));
                     continue;
                 }
+                self.resumes.attempted.fetch_add(1, Ordering::Relaxed);
                 let attempt = signal::reopen(&self.options, &url, &self.sid);
                 match tokio::time::timeout(RESPONSE_TIMEOUT, attempt).await {
                     Ok(Ok(Some((socket, reconnect)))) => {
@@ -218,7 +219,7 @@ impl Driver {
         let after = reconnect.last_message_seq;
         // Retransmit in another task, because sending may block until ICE has reconnected.
         tokio::spawn(async move { channels.retransmit(after).await });
-        self.resumes.fetch_add(1, Ordering::Relaxed);
+        self.resumes.completed.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }

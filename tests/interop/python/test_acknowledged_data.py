@@ -2,9 +2,9 @@
 
 import asyncio
 import contextlib
-import os
 import re
 import subprocess
+import uuid
 
 import pytest
 from agent import now_ms
@@ -31,7 +31,7 @@ def dropping(*matches, limit="1h"):
     """Drops the packets on loopback that any of these nft expressions matches.
 
     The kernel ends that after `limit`, which is more exact than a second run of nft."""
-    table = f"table inet flotilla_test_{os.getpid()}"
+    table = f"table inet flotilla_test_{uuid.uuid4().hex}"
     links = f"set links {{ type iface_index; flags timeout; elements = {{ lo timeout {limit} }}; }}"
     rules = "".join(f"iif @links {match} drop; " for match in matches)
     subprocess.run(["nft", f"{table} {{ {links}; chain entering {{ type filter hook input priority 0; {rules}}}; }}"], check=True)
@@ -100,6 +100,26 @@ def test_kill_after_a_stall_of_one_link_loses_no_message(cluster, room):
                 numbers = [int(packet.data) for packet in reader.data]
                 assert numbers == list(range(numbers[0], numbers[-1] + 1))
                 assert_undisturbed([sender], 0)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+@pytest.mark.no_colocation
+@pytest.mark.parametrize("name", ["chromium", "firefox", "node"])
+def test_kill_before_a_retransmission_to_the_recipient_loses_no_message(cluster, room, name):
+    home = cluster.node(1)
+
+    async def scenario():
+        async with call(cluster, room, name) as (recipient,), call(cluster, room, "python", through=2) as (sender,):
+            await wait_for_media([sender, recipient], "at first")
+            await await_standby(cluster, 2)
+            # Without a SACK, the home repairs nothing. So the recipient has messages behind a gap when it dies.
+            with dropping(f"udp dport {home.udp_port}"), dropping(f"udp sport {home.udp_port}", limit="110ms"):
+                await asyncio.sleep(0.23)
+                home.kill()
+            await wait_for_media([sender, recipient], "after the kill", ["data"])
+            assert_undisturbed([sender, recipient], 0)
 
     asyncio.run(scenario())
 
