@@ -314,6 +314,9 @@ impl Channels {
         let server = Server::builder()
             .tcp_nodelay(true)
             .max_concurrent_streams(STREAMS_MAX)
+            // After a stall of TCP, all RPCs that have timed out arrive at once. By default, h2 takes more than 20
+            // for an attack, and closes the connection. Only nodes with a certificate get this far.
+            .http2_max_pending_accept_reset_streams(Some(STREAMS_MAX as usize))
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .initial_stream_window_size(STREAM_WINDOW)
@@ -406,6 +409,36 @@ pub enum ServeError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::VoteRequest;
+    use crate::proto::consensus_client::ConsensusClient;
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_survives_the_rpcs_that_were_cancelled_during_a_stall() {
+        let (ours, theirs) = tokio::io::duplex(1 << 20);
+        let only = Mutex::new(Some(Box::pin(ours) as Connection));
+        let channels = Channels::with_dialer(Arc::new(move |_| {
+            let connection = only.lock().expect("not poisoned").take();
+            Box::pin(async { connection.ok_or_else(|| io::Error::other("a second connection")) })
+        }));
+        let channel = channels.get("peer:1", Lane::Heartbeat).expect("valid");
+        let mut client = ConsensusClient::new(channel);
+        for _ in 0..50 {
+            let call = client.vote(VoteRequest::default());
+            let outcome = tokio::time::timeout(Duration::from_millis(10), call).await;
+            assert!(outcome.is_err(), "{outcome:?}");
+        }
+        tokio::spawn(async move {
+            let incoming = futures_util::stream::iter([Ok(Box::pin(theirs) as Connection)]);
+            let incoming = incoming.chain(futures_util::stream::pending()).boxed();
+            let never = std::future::pending();
+            channels
+                .serve_connections(incoming, Routes::default(), never)
+                .await
+        });
+        let outcome = client.vote(VoteRequest::default()).await;
+        let status = outcome.expect_err("the server has no service");
+        assert_eq!(status.code(), tonic::Code::Unimplemented, "{status}");
+    }
 
     #[tokio::test]
     async fn pool_keeps_one_grpc_channel_per_node_for_consensus_and_one_for_bulk_transfers() {
