@@ -10,6 +10,7 @@ FROM rust:1.95-bookworm AS program
 WORKDIR /source
 COPY . .
 COPY --from=page /source/src/console/dist src/console/dist
+COPY --from=page /source/src/console/node_modules src/console/node_modules
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
     cargo build --locked --release --package flotilla-cli --bin flotilla \
     && strip --strip-all -o /flotilla target/release/flotilla \

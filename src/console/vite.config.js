@@ -6,8 +6,6 @@ export default defineConfig({
   build: {
     target: 'es2022',
     chunkSizeWarningLimit: 2000,
-    // tests/licenses.sh includes this file.
-    license: { fileName: 'licenses.txt' },
     rolldownOptions: {
       input: ['index.html', 'console.html'],
       // React libraries have "use client", which concerns only server rendering.

@@ -256,7 +256,7 @@ class Machine:
             mkdir -p build
             cp -r /share/flotilla /share/deploy build
             docker import /opt/images/base.tar {stage.split()[1]}""")
-        self.write("/srv/build/Dockerfile", re.sub(r"COPY --from=\S+ \S+", "COPY flotilla", stage))
+        self.write("/srv/build/Dockerfile", re.sub(r"COPY --from=.*\n", "", stage.replace("--from=program /flotilla ", "flotilla ")))
         self.run(f"docker build -q -t {IMAGE} build")
         return self.run("""docker version -f 'Docker {{.Server.Version}},'
             docker info -f '{{.Driver}},'
