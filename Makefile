@@ -79,7 +79,7 @@ bench: need-root+rust+go $(if $(LIVEKIT_SERVER),,livekit-suite-build) setup page
 package: $(if $(PLATFORM),build-cross,build-release) ## build a release archive and a Debian package (PLATFORM=aarch64-unknown-linux-musl)
 	tests/package.sh $(TARGET) $(PLATFORM)
 
-release: need-root+rust+node+python+go setup-long build ## build the package once, and run all release checks on it; hours (MINUTES=60, ONLY=pattern); needs root
+release: need-root+rust+node+python+go setup-long build ## build the package once, and run all release checks on it; hours (MINUTES=90, ONLY=pattern); needs root
 	tests/setup.sh release
 	PATH=$(abspath $(VENV))/cargo-deny/bin:$$PATH LIVEKIT_SERVER=$(abspath $(LIVEKIT)) \
 		tests/release.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only '$(value ONLY)')

@@ -108,15 +108,22 @@ def source_hash():
 
 
 def build(sources):
-    """Returns the packaged binary of these sources, which it builds once. Later builds cannot overwrite it."""
+    """Returns the packaged binary of these sources, which it compiles once. Later builds cannot overwrite it."""
     folder = TARGET / "releases" / sources
     if not folder.exists():
-        shutil.rmtree(TARGET / "package", ignore_errors=True)
-        if subprocess.run(["make", "package"], cwd=ROOT).returncode:
-            sys.exit("error: `make package` has failed")
-        folder.parent.mkdir(exist_ok=True)
-        (TARGET / "package").rename(folder)
-    (binary,) = folder.glob("*/flotilla")
+        if subprocess.run(["make", "build-release"], cwd=ROOT).returncode:
+            sys.exit("error: `make build-release` has failed")
+        if source_hash() != sources:
+            sys.exit("error: the sources have changed during the build")
+        copies = folder.with_suffix(".new") / "release"
+        copies.mkdir(parents=True, exist_ok=True)
+        for program in ("flotilla", "flotilla-load"):
+            shutil.copy(TARGET / "release" / program, copies)
+        copies.parent.rename(folder)
+    # Each call packages again, because the README and the files in `deploy/` can change without a new build.
+    if subprocess.run(["tests/package.sh", folder], cwd=ROOT).returncode:
+        sys.exit("error: tests/package.sh has failed")
+    (binary,) = folder.glob("package/*/flotilla")
     return binary
 
 
@@ -209,17 +216,28 @@ def page(table, history, sources):
 
 def run(table, history, sources, results, logs, only=None, deadline=float("inf")):
     """Runs the due checks, or those that match `only`, and writes the page. Returns whether all checks have passed."""
+    postponed = []
     try:
         for check in table:
             if not (re.search(only, check.name) if only else history.is_due(check, sources)):
                 continue
             if time.monotonic() + 60 * check.minutes > deadline:
-                print(f"stopping, because `{check.name}` may take {check.minutes} minutes; the next call continues")
-                break
-            attempt(check, history, sources, logs)
+                postponed.append(check.minutes)
+            else:
+                attempt(check, history, sources, logs)
+        if postponed:
+            print(f"{len(postponed)} checks could have ended too late; the longest needs a call with over {max(postponed)} minutes")
     finally:
         results.write_text(page(table, history, sources))
     return all(history.state(check, sources) == "passed" for check in table)
+
+
+def interrupt_on_signals():
+    """A check has a session of its own, so it would outlive this script's end or a closed terminal."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        # `nohup` ignores SIGHUP, and the run must then continue.
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
 
 
 def main():
@@ -228,7 +246,7 @@ def main():
     parser.add_argument("--only", help="run the checks whose names match this pattern, even if they are not due")
     options = parser.parse_args()
     deadline = time.monotonic() + 60 * options.minutes
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    interrupt_on_signals()
     # The checks' own calls of `make` must not get this call's variables.
     for name in ("MAKEFLAGS", "MAKEOVERRIDES", "MINUTES", "ONLY"):
         os.environ.pop(name, None)
@@ -237,7 +255,7 @@ def main():
     version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
     history, results = History(ROOT / "tests/release.jsonl", version), ROOT / "docs/results/release.md"
     has_passed = run(checks(long_tests()), history, sources, results, ROOT / "artifacts/release" / sources, options.only, deadline)
-    print(f"results: {results}\npackages: {TARGET / 'releases' / sources}")
+    print(f"results: {results}\npackages: {TARGET / 'releases' / sources / 'package'}")
     sys.exit(0 if has_passed else "error: not every check has passed")
 
 

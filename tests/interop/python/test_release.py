@@ -1,6 +1,7 @@
 """Tests of `make release`'s bookkeeping, with shell commands as its checks."""
 
 import importlib.util
+import signal
 import subprocess
 import sys
 import time
@@ -38,22 +39,31 @@ def test_new_build_repeats_only_failed_checks_and_smoke_runs(run, tmp_path):
 
 
 def test_check_that_leaves_out_a_test_or_runs_too_long_has_not_passed(run):
-    table = [release.Check("partial", "printf '3 passed, 1 s%s' kipped"), release.Check("slow", "sleep 30", minutes=0.005), release.Check("late", "true")]
-    assert run(table, "a", deadline=time.monotonic() + 60) == (False, [], ["not run"] * 3)
-    assert run(table[:2], "a") == (False, ["partial", "slow"], ["failed", "timed out"])
+    table = [release.Check("partial", "printf '3 passed, 1 s%s' kipped"), release.Check("slow", "sleep 30", minutes=0.005)]
+    assert run(table, "a") == (False, ["partial", "slow"], ["failed", "timed out"])
 
 
-def test_killed_run_continues_with_its_interrupted_check(run, tmp_path):
+def test_check_that_could_end_too_late_does_not_hold_up_shorter_ones(run):
+    table = [release.Check("long", "true", minutes=40), release.Check("short", "true")]
+    assert run(table, "a", deadline=time.monotonic() + 60 * 30) == (False, ["short"], ["not run", "passed"])
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGHUP])
+def test_killed_run_continues_with_its_interrupted_check(run, tmp_path, number):
     commands = {"first": "true", "second": f"test -e {tmp_path}/begun || {{ touch {tmp_path}/begun; sleep 3; }}"}
     program = f"""
-import pathlib, release
+import pathlib, release, signal
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+release.interrupt_on_signals()
 folder = pathlib.Path("{tmp_path}")
 table = [release.Check(*one) for one in {commands}.items()]
 release.run(table, release.History(folder / "history.jsonl", "1.0"), "a", folder / "page.md", folder)
 """
     with subprocess.Popen([sys.executable, "-B", "-c", program], cwd=ROOT / "tests") as killed:
         Cluster.wait((tmp_path / "begun").exists, 20, "the second check runs")
-        killed.kill()
+        killed.send_signal(number)
+    # The script writes the page after it has stopped the check.
+    assert (tmp_path / "page.md").exists() == (number == signal.SIGHUP)
     table = [release.Check(*one) for one in commands.items()]
     assert run(table, "a", only="^$") == (False, [], ["passed", "interrupted"])
     assert run(table, "a") == (True, ["second"], ["passed", "passed"])
