@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Builds the package once, and runs the release checks on that binary, one at a time.
+"""Builds the programs once, packages them, and runs the release checks on that binary, one at a time.
 
 `release.jsonl` stores each attempt, so a later call continues. See "Releases" in docs/testing.md.
 """
@@ -242,8 +242,8 @@ def interrupt_on_signals():
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--minutes", type=float, default=float("inf"), help="start no check that could end later than this")
-    parser.add_argument("--only", help="run the checks whose names match this pattern, even if they are not due")
+    parser.add_argument("--minutes", type=float, default=float("inf"), help="start no check that could end more than MINUTES from now")
+    parser.add_argument("--only", help="run the checks whose names match this regular expression, even if they are not due")
     options = parser.parse_args()
     deadline = time.monotonic() + 60 * options.minutes
     interrupt_on_signals()
