@@ -201,6 +201,8 @@ pub(crate) struct SentMessage {
     pub(crate) number: u64,
     /// Send time, relative to the fault.
     pub(crate) sent_ms: Ms,
+    /// The time of each arrival at this receiver, relative to the fault.
+    pub(crate) arrived_ms: Vec<Ms>,
 }
 
 /// A track is reported as lost if it has been stalled this long when the measurement ends.
@@ -358,9 +360,10 @@ fn count_messages(
     counts: &mut Counts,
     [lost, repeated]: [&mut Vec<SentMessage>; 2],
 ) {
-    let mut times: BTreeMap<u64, usize> = BTreeMap::new();
+    let mut arrivals: BTreeMap<u64, Vec<Ms>> = BTreeMap::new();
     for message in to.seen.received.get(&from.identity).into_iter().flatten() {
-        *times.entry(message.number).or_default() += 1;
+        let times = arrivals.entry(message.number).or_default();
+        times.push(message.at - window.fault);
     }
     for message in &from.seen.sent {
         if message.at < window.fault - IN_FLIGHT_MARGIN
@@ -368,13 +371,15 @@ fn count_messages(
         {
             continue;
         }
+        let arrived_ms = arrivals.get(&message.number).map_or(&[][..], Vec::as_slice);
         let record = || SentMessage {
             from: from.identity.clone(),
             to: to.identity.clone(),
             number: message.number,
             sent_ms: message.at - window.fault,
+            arrived_ms: arrived_ms.to_vec(),
         };
-        match times.get(&message.number).copied().unwrap_or(0) {
+        match arrived_ms.len() {
             0 => {
                 counts.messages_lost += 1;
                 lost.push(record());

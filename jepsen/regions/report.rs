@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::Fault;
 use crate::clock::Ms;
 use crate::failover::agents::{Kind, Media};
-use crate::failover::checker::{Analysis, Path as Route, Percentiles};
+use crate::failover::checker::{Analysis, Path as Route, Percentiles, SentMessage};
 use crate::print_line;
 
 /// A data message may be lost if the sender's region fails within this time after the message was
@@ -116,15 +116,30 @@ fn violations(fault: Fault, analysis: &Analysis) -> Vec<String> {
             ));
         }
     }
-    let lost = analysis.lost.iter().filter(|lost| {
-        let is_in_window =
-            is_loss && client(&lost.from).is_some() && loss_window.contains(&lost.sent_ms);
-        !is_in_window && !rejoined(&lost.from) && !rejoined(&lost.to)
-    });
+    let is_in_window = |message: &SentMessage| {
+        is_loss && client(&message.from).is_some() && loss_window.contains(&message.sent_ms)
+    };
+    let lost = analysis
+        .lost
+        .iter()
+        .filter(|lost| !is_in_window(lost) && !rejoined(&lost.from) && !rejoined(&lost.to));
+    // The sender retransmits what the lost region had not acknowledged. A new join does not report
+    // what its previous session has received, so each of the two sessions can get such a message.
+    let is_once_per_session = |message: &SentMessage| {
+        let joined_ms = client(&message.to)
+            .filter(|client| client.joins > 0)
+            .and_then(|client| client.first_attempt_ms);
+        matches!(
+            (&message.arrived_ms[..], joined_ms),
+            (&[first, second], Some(joined)) if first < joined && joined < second
+        )
+    };
     // The Node SDK drops no repeats, and gets its messages before it could report what it has.
     let repeated = analysis.repeated.iter().filter(|repeated| {
         let is_node = client(&repeated.to).is_some_and(|client| client.kind == Kind::Node);
-        !(fault.is_silent() && is_node && repeated.sent_ms <= *loss_window.end())
+        let is_to_node = fault.is_silent() && is_node && repeated.sent_ms <= *loss_window.end();
+        let is_to_new_session = is_in_window(repeated) && is_once_per_session(repeated);
+        !is_to_node && !is_to_new_session
     });
     let counts = &analysis.counts;
     for (count, what) in [
@@ -198,4 +213,44 @@ pub(super) fn finish(rounds: &[Round], file: &Path) -> Result<Vec<String>> {
         }
     }
     Ok(violations)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failover::checker::Reconnection;
+
+    /// Whether a kill may deliver a message of a resuming client at these times. The receiver is back after 2 s.
+    fn allows(joins: usize, sent_ms: Ms, arrived_ms: &[Ms]) -> bool {
+        let client = |identity: &str, joins| Reconnection {
+            kind: Kind::Python,
+            identity: identity.to_owned(),
+            first_attempt_ms: Some(2_000.0),
+            first_attempt_node: Some(7),
+            resumes: 1 - joins,
+            joins,
+            reconnected_ms: Some(2_100.0),
+        };
+        let analysis = Analysis {
+            reconnections: vec![client("sender", 0), client("receiver", joins)],
+            repeated: vec![SentMessage {
+                from: "sender".to_owned(),
+                to: "receiver".to_owned(),
+                number: 12,
+                sent_ms,
+                arrived_ms: arrived_ms.to_vec(),
+            }],
+            ..Analysis::default()
+        };
+        violations(Fault::Kill, &analysis).is_empty()
+    }
+
+    #[test]
+    fn only_a_new_session_may_get_a_last_message_of_the_lost_region_again() {
+        assert!(allows(1, -100.0, &[-90.0, 3_600.0]));
+        assert!(!allows(0, -100.0, &[-90.0, 3_600.0]), "a resume");
+        assert!(!allows(1, -400.0, &[-390.0, 3_600.0]), "an older message");
+        assert!(!allows(1, -100.0, &[3_500.0, 3_600.0]), "in one session");
+        assert!(!allows(1, -100.0, &[-90.0, 3_500.0, 3_600.0]), "thrice");
+    }
 }
