@@ -66,7 +66,8 @@ def checks(long_tests):
         *(Check(name, f"{MAKE} {name}", every_build=True) for name in ("failover-smoke", "chaos-smoke", "abuse-smoke", "regions-smoke")),
         Check("failover-smoke across relays", f"{MAKE} failover-smoke FAILOVER_ARGS=--spread", every_build=True),
         Check("licences", "cargo deny check licenses", every_build=True),
-        Check("upgrade from the previous release", f"{MAKE} rolling-upgrade", minutes=40),
+        # The previous release is an unoptimised build. With the default ten clients, it can saturate two cores before the upgrade.
+        Check("upgrade from the previous release", f"{MAKE} rolling-upgrade UPGRADE_ARGS='--python 2 --node 2 --chromium 1'", minutes=40),
         *(Check(name, f"{MAKE} {name}") for name in ("interop-parallel", "livekit-suite", "differential", "abuse", "powercut")),
         Check("interop-alone", f"{MAKE} interop-alone", minutes=30),
         *(chaos(family, nodes) for family in FAMILIES[1:] for nodes in (3, 5)),
