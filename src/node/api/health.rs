@@ -32,6 +32,9 @@ const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(4);
 const ANSWER_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Timeout of that read, with the wait for a leader.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a node that hears a majority stays ready without a confirmed log. A slow election would otherwise make
+/// all nodes unready just when clients resume, and a native SDK joins again after one refused resume.
+const ELECTION_GRACE: Duration = Duration::from_secs(5);
 /// How long a node without a quorum waits to hear that it was removed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -44,11 +47,17 @@ struct Replication {
     /// When the last read ended, and the reason if it failed.
     last: Option<(Instant, Option<&'static str>)>,
     is_reading: bool,
+    /// When the first read since the last successful one began.
+    unconfirmed_since: Option<Instant>,
 }
 
 impl Confirmation {
     /// Returns why this node does not replicate the log. Only a rare health check waits for a whole read.
-    async fn obstacle(&self, group: &Group) -> Option<&'static str> {
+    async fn obstacle(
+        &self,
+        group: &Group,
+        hears_majority: impl Fn() -> bool,
+    ) -> Option<&'static str> {
         let last = self
             .0
             .borrow()
@@ -59,22 +68,30 @@ impl Confirmation {
         {
             return None;
         }
-        if self
-            .0
-            .send_if_modified(|known| !std::mem::replace(&mut known.is_reading, true))
-        {
+        let starts_read = self.0.send_if_modified(|known| {
+            known.unconfirmed_since.get_or_insert_with(Instant::now);
+            !std::mem::replace(&mut known.is_reading, true)
+        });
+        if starts_read {
             let result = self.0.clone();
             let group = group.clone();
             tokio::spawn(async move {
                 let reason = confirm(&group).await;
-                result.send_replace(Replication {
-                    last: Some((Instant::now(), reason)),
-                    is_reading: false,
+                result.send_modify(|known| {
+                    known.last = Some((Instant::now(), reason));
+                    known.is_reading = false;
+                    known.unconfirmed_since.take_if(|_| reason.is_none());
                 });
             });
         }
+        let may_be_electing = || {
+            let since = self.0.borrow().unconfirmed_since;
+            since.is_some_and(|since| since.elapsed() < ELECTION_GRACE) && hears_majority()
+        };
         let wait = if last.is_some() {
             ANSWER_DELAY_MAX
+        } else if may_be_electing() {
+            ELECTION_WAIT_MAX
         } else {
             CONFIRMATION_LIFETIME
         };
@@ -87,10 +104,11 @@ impl Confirmation {
                 .wait_for(|known| !known.is_reading || known.last != before),
         )
         .await;
-        self.0
-            .borrow()
-            .last
+        let newest = self.0.borrow().last;
+        newest
+            .filter(|(at, _)| last.is_some() || at.elapsed() < CONFIRMATION_LIFETIME)
             .map_or(Some(NO_QUORUM), |(_, reason)| reason)
+            .filter(|reason| *reason != NO_QUORUM || !may_be_electing())
     }
 }
 
@@ -164,6 +182,8 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         && targets(&state, shared.node, Reason::Sickness, pressure_of)
             .next()
             .is_some();
+    let hears_majority = || shared.hears_majority();
+    let confirmation = shared.confirmation.obstacle(&shared.group, hears_majority);
     Some(if !shared.open.load(Ordering::Relaxed) {
         "this node is stopping"
     } else if own == Some(NodeState::Draining) {
@@ -174,7 +194,7 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         "this node is sick; see `flotilla cluster status`"
     } else if state.regions.is_closed() {
         "this region is out of service; see `flotilla admin regions`"
-    } else if let Some(reason) = shared.confirmation.obstacle(&shared.group).await {
+    } else if let Some(reason) = confirmation.await {
         reason
     } else if shared.sessions.shards.relay_health().is_isolated() {
         "no other node answers this node's relays; open the media UDP ports between the nodes"

@@ -225,16 +225,19 @@ impl Shared {
     /// the sessions of participants that have moved, and a client that resumed one would join again.
     async fn await_return(&self) {
         let holds_lease = || self.sessions.shards.lease().holds(Instant::now());
-        let hears_majority = || {
-            let (_, voters) = self.group.voters();
-            let heard = voters
-                .iter()
-                .filter(|one| **one == self.node || !self.mesh.is_unreachable(**one));
-            heard.count() > voters.len() / 2
-        };
+        let hears_majority = || self.hears_majority();
         if !holds_lease() && self.is_open() && wait_until(CONTACT_TIMEOUT, hears_majority).await {
             wait_until(LEASE_TIMEOUT, holds_lease).await;
         }
+    }
+
+    /// Whether a majority of the voters answers this node's pings.
+    pub(super) fn hears_majority(&self) -> bool {
+        let (_, voters) = self.group.voters();
+        let heard = voters
+            .iter()
+            .filter(|one| **one == self.node || !self.mesh.is_unreachable(**one));
+        heard.count() > voters.len() / 2
     }
 
     fn count_forwarded(&self, arrival: Arrival<'_>) {

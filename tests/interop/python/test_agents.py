@@ -66,6 +66,8 @@ class Worker:
                 self.lines.append({**json.loads(line), "at": time.monotonic()})
             elif b"registered worker" in line:
                 self.lines.append({"event": "registered"})
+            elif b"resuming connection failed" in line:
+                self.lines.append({"event": "resume failed", "line": line.decode()})
             else:
                 logging.warning("worker: %s", line.decode().rstrip())
 
@@ -185,6 +187,7 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
                     await until(lambda: len(worker.events("registered")) > number + 1, 60, "the worker reconnects")
                     pauses.append(time.monotonic() - killed_at)
                     await restart(cluster, holder)
+                    assert not worker.events("resume failed")
                     assert await answered(anna, worker) == job and not anna.named("participant_disconnected")
                     listed = await listed_job(server, name, agent.JS_RUNNING)
                     # Only the Python framework claims its jobs with `migrate_job`.

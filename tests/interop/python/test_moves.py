@@ -5,6 +5,7 @@ import time
 
 import pytest
 from balancer import Balancer
+from cluster import Cluster
 from livekit import api
 from media import KEY, SECRET, Client, until
 
@@ -115,3 +116,21 @@ def test_audio_keeps_flowing_while_raft_has_no_quorum(own_cluster, room):
         await call.end()
 
     asyncio.run(scenario())
+
+
+def test_followers_stay_ready_during_a_slow_election_and_a_minority_does_not():
+    slow = {"election_timeout_min": "1s", "election_timeout_max": "1200ms"}
+    with Cluster.running(settings={"cluster": slow}) as cluster:
+        leader = cluster.node(cluster.leader())
+        followers = [node for node in cluster.nodes if node is not leader]
+
+        def statuses():
+            return [asyncio.run(cluster.get(node.number, "/readyz"))[0] for node in followers]
+
+        with leader.frozen():
+            end = time.monotonic() + 3.5
+            while time.monotonic() < end:
+                assert statuses() == [200, 200]
+                time.sleep(0.1)
+            followers.pop().kill()
+            cluster.wait(lambda: statuses() == [503], 20, "a node without a majority is not ready")
