@@ -50,6 +50,10 @@ pub(crate) const MESSAGE_MAX: usize = 32 << 20;
 /// Initial and maximum retry delay for an unreachable peer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
+/// A peer that has been unreachable this long gets heartbeats only after the longest [`BACKOFF`].
+/// Each would open a connection, while the survivors need their CPU time for a takeover.
+const DOWN_AFTER: Duration = Duration::from_secs(1);
+
 /// How long a member's answer at another address overrides its record. The member may move again.
 const CORRECTION_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -144,6 +148,22 @@ pub(crate) struct Connection {
     /// The gRPC stream to reuse for the next heartbeat. Set only if the follower accepted the
     /// previous heartbeat.
     heartbeats: Option<AppendStream>,
+    outage: Outage,
+}
+
+/// When the first and the newest of consecutive heartbeats found a peer unreachable.
+#[derive(Default)]
+struct Outage(Option<(Instant, Instant)>);
+
+impl Outage {
+    fn record(&mut self, now: Instant, is_unreachable: bool) {
+        self.0 = is_unreachable.then(|| (self.0.map_or(now, |(first, _)| first), now));
+    }
+
+    fn allows_attempt(&self, now: Instant) -> bool {
+        self.0
+            .is_none_or(|(first, newest)| newest < first + DOWN_AFTER || now >= newest + BACKOFF.1)
+    }
 }
 
 /// Both directions of an `Append` RPC.
@@ -176,6 +196,7 @@ impl Network {
             member: member.clone(),
             purpose,
             heartbeats: None,
+            outage: Outage::default(),
         }
     }
 
@@ -486,9 +507,16 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         option: RPCOption,
     ) -> RpcResult<AppendResult> {
         let deadline = option.hard_ttl();
+        if !self.outage.allows_attempt(Instant::now()) {
+            return Err(Unreachable::from_string("the peer is down").into());
+        }
         let call = async { self.heartbeat(request).await.map(Response::new) };
         let result = with_timeout(deadline, call).await;
-        result.map_err(|status| self.failed(RPCTypes::AppendEntries, deadline, &status))
+        let result =
+            result.map_err(|status| self.failed(RPCTypes::AppendEntries, deadline, &status));
+        let is_unreachable = matches!(result, Err(RPCError::Unreachable(_)));
+        self.outage.record(Instant::now(), is_unreachable);
+        result
     }
 
     fn stream_append<'s, S>(
@@ -629,6 +657,24 @@ mod tests {
     use crate::channels::Dialer;
     use crate::envelope::Cluster;
     use crate::types::SnapshotMeta;
+
+    #[test]
+    fn heartbeats_to_an_unreachable_peer_back_off_after_a_second_and_until_it_answers() {
+        let start = Instant::now();
+        let mut outage = Outage::default();
+        let mut attempts = Vec::new();
+        for ms in (0..=2_100).step_by(100) {
+            let now = start + Duration::from_millis(ms);
+            if outage.allows_attempt(now) {
+                outage.record(now, ms < 1_700);
+                attempts.push(ms);
+            }
+        }
+        assert_eq!(
+            attempts[9..],
+            [900, 1_000, 1_300, 1_600, 1_900, 2_000, 2_100]
+        );
+    }
 
     #[tokio::test]
     async fn raft_client_does_not_dial_another_node_until_it_sends_the_first_rpc() {
