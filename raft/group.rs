@@ -60,6 +60,8 @@ pub(crate) struct Core {
     pub(crate) generation: Generation,
     /// Set by each append, and cleared by [`Group::mismatch`].
     pub(crate) has_heard_leader: AtomicBool,
+    /// See [`Group::set_at_cpu_limit`].
+    pub(crate) is_at_cpu_limit: AtomicBool,
     pub(crate) network: Network,
     pub(crate) raft: Raft,
     storage: Storage,
@@ -190,6 +192,7 @@ impl Group {
             started_at: config.clock.now(),
             generation: Generation::load(&storage)?,
             has_heard_leader: AtomicBool::new(false),
+            is_at_cpu_limit: AtomicBool::new(false),
             config,
             local,
             network,

@@ -212,6 +212,8 @@ pub struct LivenessTable {
     own_fault: HealthFault,
     /// The pressure that this node reports.
     pub own_pressure: Pressure,
+    /// Whether this node is at its CPU limit. The kernel then delays it in most periods.
+    pub is_at_cpu_limit: bool,
 }
 
 impl LivenessTable {
@@ -288,14 +290,17 @@ impl LivenessTable {
     ///
     /// A peer is down after ten times `within` without any message. Its timeouts have expired by then,
     /// and the survivors need their CPU time for its calls.
+    ///
+    /// At the CPU limit, delays are usual, and faster timers would only lengthen them. A peer then has twice the time.
     #[must_use]
     pub fn is_steady(&self, now: Instant, within: Duration) -> bool {
         let is_down = |peer: &Liveness| {
             let heard = peer.silent_from().max(peer.reached.unwrap_or(peer.since));
             now.saturating_duration_since(heard) >= within * 10
         };
+        let within = within * (1 + u32::from(self.is_at_cpu_limit));
         (self.peers.values()).all(|peer| peer.answers(now, within) || is_down(peer))
-            && self.delays.recent(now).next().is_none()
+            && (self.is_at_cpu_limit || self.delays.recent(now).next().is_none())
     }
 
     /// Returns whether every peer [answers](Liveness::answers).
@@ -550,6 +555,11 @@ mod tests {
         table.tick(start + ms(430), ms(100));
         answer(&mut table, 3_400);
         assert!(!is_steady(&table, 3_400), "this process was late");
+        table.is_at_cpu_limit = true;
+        assert!(is_steady(&table, 3_400), "delays are usual at the limit");
+        assert!(is_steady(&table, 3_690));
+        assert!(!is_steady(&table, 3_700), "the peer is late even so");
+        table.is_at_cpu_limit = false;
         assert!(is_steady(&table, 3_500));
         assert!(!is_steady(&table, 4_850));
         assert!(is_steady(&table, 4_900), "the node is down");

@@ -68,6 +68,9 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
         for shard in node.shards.handles() {
             shard.load().set_quota(gauge.read_pause(), shedding);
         }
+        let is_at_cpu_limit = !gauge.read_pause().is_zero();
+        node.group.set_at_cpu_limit(is_at_cpu_limit);
+        node.hub.mesh().liveness().set_at_cpu_limit(is_at_cpu_limit);
         let pressure = gauge.pressure(sessions);
         for cause in Cause::ALL {
             let metric = node
