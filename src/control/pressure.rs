@@ -232,7 +232,6 @@ pub struct Gauge {
     /// The number of sessions that the measurements reflect, and when that was updated.
     measured_sessions: (f64, Instant),
     quota: Quota,
-    has_lost_node: bool,
     bytes: Rate,
     /// The share of `limit.num_tracks` or `limit.bytes_per_sec`.
     traffic_percent: u32,
@@ -248,7 +247,6 @@ impl Gauge {
             session_waits: Median::default(),
             measured_sessions: (0.0, now),
             quota: Quota::default(),
-            has_lost_node: false,
             bytes: Rate::default(),
             traffic_percent: 0,
         }
@@ -284,7 +282,8 @@ impl Gauge {
         } else {
             None
         };
-        self.quota.sample(now, quota);
+        let is_shedding = self.of(Cause::Media).percent >= PAUSING;
+        self.quota.sample(now, quota, is_shedding);
         let memory = resources.memory.map_or(0, |(used, limit)| {
             let reserve = MEMORY_RESERVE.min(limit / 5);
             scale(
@@ -301,7 +300,7 @@ impl Gauge {
             scale(lacking, &[(0, 0), (7 * DISK_RESERVE, FULL)])
         });
         // While a node is lost, its calls need the CPU time that the longest pauses save. So no new call gets it.
-        let is_reserved = self.has_lost_node && self.quota.is_at_last_step();
+        let is_reserved = self.quota.has_lost_node() && self.quota.is_at_last_step();
         let least = if is_reserved { FULL } else { 0 };
         self.set(Cause::CpuLimit, self.quota.percent().max(least));
         self.set(Cause::Memory, memory);
@@ -336,9 +335,7 @@ impl Gauge {
 
     /// Records whether a node of the region is lost. Its takeover needs the reserve of the CPU quota at once.
     pub fn sample_region(&mut self, now: Instant, has_lost_node: bool) {
-        if !std::mem::replace(&mut self.has_lost_node, has_lost_node) && has_lost_node {
-            self.quota.use_reserve(now);
-        }
+        self.quota.sample_region(now, has_lost_node);
     }
 
     /// Returns the least pressure by which the media threads shed, because they share the CPU quota with signalling.
@@ -350,7 +347,7 @@ impl Gauge {
     pub fn shedding(&self, blocks_turns: bool) -> u32 {
         let starves_signalling = !self.read_pause().is_zero()
             && (blocks_turns || self.of(Cause::Sessions).percent >= FULL);
-        if self.has_lost_node && (starves_signalling || self.quota.is_used_up()) {
+        if self.quota.has_lost_node() && (starves_signalling || self.quota.is_used_up()) {
             MAX
         } else {
             self.quota.percent()

@@ -16,6 +16,9 @@ const TURN_INTERVAL: Duration = Duration::from_millis(25);
 /// From this use in percent, the kernel throttles the process in most periods.
 const USED_UP: u64 = 95;
 
+/// While a node is lost, the last level lasts down to this use in percent. Its calls may need the rest soon.
+const RESERVE_NEEDED: u64 = 65;
+
 /// One length of the pause.
 struct Level {
     pause: Duration,
@@ -56,6 +59,9 @@ const LEVELS: [Level; 5] = [
     },
 ];
 
+/// The index of the last level.
+const RESERVE: usize = LEVELS.len() - 1;
+
 /// Measures the use of a process's CPU quota.
 #[derive(Default, Debug)]
 pub(super) struct Quota {
@@ -68,13 +74,18 @@ pub(super) struct Quota {
     used: u64,
     percent: u32,
     cores: f64,
+    has_lost_node: bool,
 }
 
 impl Quota {
     /// Records the process's total CPU time and its quota in cores, if it has one.
-    pub(super) fn sample(&mut self, now: Instant, cpu: Option<(Duration, f64)>) {
+    /// While the node `is_shedding`, the use hides load, so the pause does not shorten.
+    pub(super) fn sample(&mut self, now: Instant, cpu: Option<(Duration, f64)>, is_shedding: bool) {
         let Some((time, cores)) = cpu else {
-            *self = Self::default();
+            *self = Self {
+                has_lost_node: self.has_lost_node,
+                ..Self::default()
+            };
             return;
         };
         self.cores = cores;
@@ -86,26 +97,38 @@ impl Quota {
         }
         let level = &LEVELS[self.level];
         self.percent = scale(used, &level.pressure);
-        if !level.uses.contains(&used) {
-            if used < level.uses.start {
-                self.level -= 1;
-            } else {
-                self.level += 1;
-            }
-            self.settles_at = Some(now + WINDOW);
+        let uses = match self.level {
+            RESERVE if self.has_lost_node => RESERVE_NEEDED..u64::MAX,
+            _ if self.has_lost_node => level.uses.start..level.uses.end.min(USED_UP),
+            _ => level.uses.clone(),
+        };
+        if used >= uses.end {
+            self.level += 1;
+        } else if used < uses.start && !(is_shedding && self.is_at_last_step()) {
+            self.level -= 1;
+        } else {
+            return;
         }
+        self.settles_at = Some(now + WINDOW);
     }
 
-    /// Takes a much longer pause at once, if the node is near its quota.
-    pub(super) fn use_reserve(&mut self, now: Instant) {
-        if self.level > 0 {
+    /// Records whether a node of the region is lost. Near its quota, this node then takes a much longer pause at once.
+    pub(super) fn sample_region(&mut self, now: Instant, has_lost_node: bool) {
+        if !std::mem::replace(&mut self.has_lost_node, has_lost_node)
+            && has_lost_node
+            && self.level > 0
+        {
             let is_rising = self.used >= LEVELS[self.level].uses.end;
-            self.level = (self.level + 2 + usize::from(is_rising)).min(LEVELS.len() - 1);
+            self.level = (self.level + 2 + usize::from(is_rising)).min(RESERVE);
             self.settles_at = Some(now + WINDOW);
         }
     }
 
-    /// Whether more CPU use would not lengthen the read pause.
+    pub(super) const fn has_lost_node(&self) -> bool {
+        self.has_lost_node
+    }
+
+    /// Whether only the loss of a node can lengthen the read pause.
     pub(super) const fn is_at_last_step(&self) -> bool {
         LEVELS[self.level].uses.end == u64::MAX
     }

@@ -32,6 +32,12 @@ pub fn counted_wait(wait: Duration, pause: Duration) -> Duration {
     wait.saturating_sub(pause.saturating_sub(COUNTED_PAUSE))
 }
 
+/// Returns the pressure by which a thread's rooms move. A long `pause` keeps them audible, but a spare node adds less delay.
+#[must_use]
+pub fn moving_percent(measured: u32, pause: Duration) -> u32 {
+    measured.max(if pause > COUNTED_PAUSE { OVERLOADED } else { 0 })
+}
+
 /// Measures a media thread.
 #[derive(Debug)]
 pub struct ShardMeter {

@@ -182,8 +182,10 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
         (false, 100, 2, 20, 40),
         (false, 80, 3, 20, 51),
         (true, 80, 1, 60, 51),
-        (true, 100, 2, 60, MAX),
         (true, 92, 2, 60, PAUSING),
+        (true, 100, 2, 180, MAX),
+        (true, 70, 4, 180, FULL),
+        (true, 60, 2, 60, FULL),
         (true, 80, 2, 60, 60),
         (false, 100, 3, 60, PAUSING),
         (true, 100, 1, 180, MAX),
@@ -209,6 +211,39 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
             "{percent} %"
         );
     }
+}
+
+#[test]
+fn read_pause_stays_while_paused_rooms_hide_their_load() {
+    let mut now = Instant::now();
+    let mut gauge = Gauge::new(now, LIMITS);
+    let mut used = Duration::ZERO;
+    for (shard_percent, percent, seconds, pause_ms) in
+        [(0, 100, 8, 60), (PAUSING, 60, 6, 60), (0, 60, 1, 40)]
+    {
+        for _ in 0..seconds {
+            now += 1000 * MS;
+            used += 10 * percent * MS;
+            let sample = Sample {
+                shard_percent,
+                ..Sample::default()
+            };
+            gauge.sample(now, sample);
+            let resources = Resources {
+                cpu: Some((used, 1.0)),
+                ..Resources::default()
+            };
+            gauge.sample_resources(now, resources);
+        }
+        assert_eq!(gauge.read_pause(), pause_ms * MS, "{shard_percent} %");
+    }
+}
+
+#[test]
+fn rooms_move_from_a_thread_that_needs_the_longest_read_pause() {
+    assert_eq!(shard::moving_percent(54, 60 * MS), 54);
+    assert_eq!(shard::moving_percent(54, 180 * MS), OVERLOADED);
+    assert_eq!(shard::moving_percent(MAX, 180 * MS), MAX);
 }
 
 #[test]

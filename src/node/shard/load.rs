@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_control::pressure::shard::{ShardMeter, counted_wait};
+use flotilla_control::pressure::shard::{ShardMeter, counted_wait, moving_percent};
 use flotilla_control::pressure::shed::{Shedder, Traffic};
 use flotilla_control::pressure::sickness::Probes;
 use flotilla_control::pressure::{MAX, PAUSING};
@@ -213,8 +213,9 @@ impl Shard {
             answered,
             gaps,
         });
+        let percent = moving_percent(self.load.meter.percent(), self.load.read_pause());
         let mut report = LoadReport {
-            rooms_to_move: self.load.shedder.rooms_to_move(self.load.meter.percent()),
+            rooms_to_move: self.load.shedder.rooms_to_move(percent),
             paused_rooms: self.load.shedder.rooms_to_move(0),
             silent_rooms: silent.into_iter().cloned().collect(),
             unconnected_rooms: unconnected.len(),
