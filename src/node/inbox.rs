@@ -20,7 +20,7 @@ use flotilla_signal::proto::SignalRequest;
 use flotilla_signal::roster::Batch;
 use flotilla_signal::session::{Resuming, ViewerChange, senders};
 use flotilla_signal::whip;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 pub mod connection;
 
@@ -143,6 +143,7 @@ pub struct Inbox {
     queue: mpsc::Sender<Message>,
     overrun: Arc<AtomicBool>,
     has_socket: Arc<AtomicBool>,
+    resumed: Arc<Notify>,
 }
 
 /// The receiving half of a session's inbox.
@@ -162,6 +163,7 @@ impl Inbox {
             queue: sender,
             overrun: overrun.clone(),
             has_socket: Arc::default(),
+            resumed: Arc::default(),
         };
         let receiver = InboxReceiver {
             queue: receiver,
@@ -176,6 +178,20 @@ impl Inbox {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.queue.try_send(message) {
             self.overrun.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Queues a [`Message::Resume`].
+    pub fn deliver_resume(&self, resuming: Box<Resuming>, connection: Connection) {
+        // A reattached client has not given up its socket, and runs no timeout.
+        if resuming.parameters.reattaches.is_none() {
+            self.resumed.notify_one();
+        }
+        self.deliver(Message::Resume(resuming, connection));
+    }
+
+    /// Waits until the client has resumed, even if the session has not read that message yet.
+    pub async fn resumed(&self) {
+        self.resumed.notified().await;
     }
 
     /// Queues a message that may be dropped. Drops it and returns false if the queue is at least

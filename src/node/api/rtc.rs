@@ -237,7 +237,7 @@ async fn open(
         }
         Ok(Admission::Resumed(inbox, resuming)) => upgrade.on_upgrade(async move |socket| {
             let connection = shared.connections.open(socket, inbox.clone(), config);
-            inbox.deliver(Message::Resume(resuming, connection));
+            inbox.deliver_resume(resuming, connection);
         }),
         // The session is unknown: tell the client to join again, and close.
         Ok(Admission::Unknown) => upgrade.on_upgrade(async move |socket| {

@@ -40,10 +40,17 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The longest wait of a restore for its turn. It leaves the session half of its resume timeout.
 const RESTORE_TURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same from the resume of its client. Native SDKs give up after 5 s, and the resume has had its own wait.
+const RESUMED_TURN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns a random part of `limit`, so that waits with the same limit do not end together.
+fn spread(limit: Duration) -> Duration {
+    limit.mul_f64(rand::random_range(0.1..1.0))
+}
 
 impl Sessions {
     /// Near the CPU quota, lets restores and resumes begin one by one, while the media threads keep up.
-    /// Waits at most for `limit`. Each caller gives up at a random time in its second half, so that no burst follows.
+    /// Waits at most for `limit`.
     pub async fn await_turn(&self, limit: Duration) {
         let interval = || self.gauge().turn_interval();
         let turn = async {
@@ -56,7 +63,7 @@ impl Sessions {
             *next_turn = Instant::now() + interval()?;
             Some(())
         };
-        let _ = tokio::time::timeout(limit.mul_f64(rand::random_range(0.5..1.0)), turn).await;
+        let _ = tokio::time::timeout(spread(limit), turn).await;
     }
 
     /// Whether a restore or a resume waits for the media threads.
@@ -353,7 +360,15 @@ impl Task {
         self.adopted = Some(epoch);
         let takeover = self.node.takeover.clone();
         if self.session.is_standby() {
-            self.node.await_turn(RESTORE_TURN_TIMEOUT).await;
+            let is_awaited = async {
+                self.inbox.resumed().await;
+                tokio::time::sleep(spread(RESUMED_TURN_TIMEOUT)).await;
+            };
+            tokio::select! {
+                biased;
+                () = self.node.await_turn(RESTORE_TURN_TIMEOUT) => {}
+                () = is_awaited => {}
+            }
         }
         let reservation = takeover.store.take_reservation(self.session.sid(), epoch);
         // The engine knows the client's path under the reservation's key, so the session must attach with that key.

@@ -79,7 +79,7 @@ pub(super) struct Task {
     /// The shard that a joining client gets if it becomes a viewer.
     viewer_shard: Option<Assignment>,
     single: bool,
-    inbox: Inbox,
+    pub(super) inbox: Inbox,
     pub(super) link: Link,
     proposal: Option<Proposal>,
     /// The linearizable read in flight.
