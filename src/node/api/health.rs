@@ -182,7 +182,9 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         && targets(&state, shared.node, Reason::Sickness, pressure_of)
             .next()
             .is_some();
-    let hears_majority = || shared.hears_majority();
+    // The lease shows that the majority hears this node too, and that no other node has its clients.
+    let hears_majority =
+        || shared.hears_majority() && shared.sessions.shards.lease().holds(Instant::now());
     let confirmation = shared.confirmation.obstacle(&shared.group, hears_majority);
     Some(if !shared.open.load(Ordering::Relaxed) {
         "this node is stopping"

@@ -38,8 +38,6 @@ const STREAM_QUEUE: usize = 4;
 const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Maximum backoff between TCP connect probes.
 const PROBE_BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// The same at the CPU limit, for a node that has crashed. Its calls need the time. A refusal counts for a second.
-const PROBE_BACKOFF_AT_CPU_LIMIT: Duration = Duration::from_millis(400);
 /// Timeout for one TCP connect probe, which checks whether a node's process still runs.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// A shared handle to the table that tracks which other nodes are alive. Cheap to clone.
@@ -286,17 +284,7 @@ impl PingTask {
                 }
             }
             tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(self.backoff_max());
-        }
-    }
-
-    fn backoff_max(&self) -> Duration {
-        let table = lock(&self.liveness.table);
-        let is_gone = |peer: &Liveness| peer.is_gone(Instant::now());
-        if table.is_at_cpu_limit && table.of(self.node).is_some_and(is_gone) {
-            PROBE_BACKOFF_AT_CPU_LIMIT
-        } else {
-            PROBE_BACKOFF_MAX
+            backoff = (backoff * 2).min(PROBE_BACKOFF_MAX);
         }
     }
 
