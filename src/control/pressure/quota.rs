@@ -16,7 +16,9 @@ const TURN_INTERVAL: Duration = Duration::from_millis(25);
 /// From this use in percent, the kernel throttles the process in most periods.
 const USED_UP: u64 = 95;
 
-/// While a node is lost, the last level lasts down to this use in percent. Its calls may need the rest soon.
+/// How long a takeover and the moves after it may take. A node can stay lost for much longer.
+const TAKEOVER_PERIOD: Duration = Duration::from_secs(60);
+/// In that period, the last level lasts down to this use in percent. The arriving calls need the rest.
 const RESERVE_NEEDED: u64 = 65;
 
 /// One length of the pause.
@@ -75,11 +77,13 @@ pub(super) struct Quota {
     percent: u32,
     cores: f64,
     has_lost_node: bool,
+    /// The end of the [`TAKEOVER_PERIOD`].
+    takes_over_until: Option<Instant>,
 }
 
 impl Quota {
     /// Records the process's total CPU time and its quota in cores, if it has one.
-    /// While the node `is_shedding`, the use hides load, so the pause does not shorten.
+    /// While a takeover `is_shedding`, the use hides load, so the pause does not shorten.
     pub(super) fn sample(&mut self, now: Instant, cpu: Option<(Duration, f64)>, is_shedding: bool) {
         let Some((time, cores)) = cpu else {
             *self = Self {
@@ -97,14 +101,16 @@ impl Quota {
         }
         let level = &LEVELS[self.level];
         self.percent = scale(used, &level.pressure);
+        let is_taking_over = self.takes_over_until.is_some_and(|until| now < until);
         let uses = match self.level {
-            RESERVE if self.has_lost_node => RESERVE_NEEDED..u64::MAX,
-            _ if self.has_lost_node => level.uses.start..level.uses.end.min(USED_UP),
-            _ => level.uses.clone(),
+            _ if !is_taking_over => level.uses.clone(),
+            _ if is_shedding && self.is_at_last_step() => 0..USED_UP,
+            RESERVE => RESERVE_NEEDED..u64::MAX,
+            _ => level.uses.start..level.uses.end.min(USED_UP),
         };
-        if used >= uses.end {
+        if used >= uses.end && self.level < RESERVE {
             self.level += 1;
-        } else if used < uses.start && !(is_shedding && self.is_at_last_step()) {
+        } else if used < uses.start {
             self.level -= 1;
         } else {
             return;
@@ -114,10 +120,11 @@ impl Quota {
 
     /// Records whether a node of the region is lost. Near its quota, this node then takes a much longer pause at once.
     pub(super) fn sample_region(&mut self, now: Instant, has_lost_node: bool) {
-        if !std::mem::replace(&mut self.has_lost_node, has_lost_node)
-            && has_lost_node
-            && self.level > 0
-        {
+        if std::mem::replace(&mut self.has_lost_node, has_lost_node) || !has_lost_node {
+            return;
+        }
+        self.takes_over_until = Some(now + TAKEOVER_PERIOD);
+        if self.level > 0 {
             let is_rising = self.used >= LEVELS[self.level].uses.end;
             self.level = (self.level + 2 + usize::from(is_rising)).min(RESERVE);
             self.settles_at = Some(now + WINDOW);

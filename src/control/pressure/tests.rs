@@ -187,9 +187,11 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
         (true, 70, 4, 180, FULL),
         (true, 60, 2, 60, FULL),
         (true, 80, 2, 60, 60),
+        (true, 80, 60, 60, 60),
+        (true, 100, 4, 60, MAX),
         (false, 100, 3, 60, PAUSING),
         (true, 100, 1, 180, MAX),
-        (false, 85, 4, 180, FULL),
+        (false, 85, 60, 180, FULL),
         (false, 72, 3, 60, FULL),
     ] {
         for _ in 0..seconds {
@@ -214,13 +216,17 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
 }
 
 #[test]
-fn read_pause_stays_while_paused_rooms_hide_their_load() {
+fn read_pause_stays_while_paused_rooms_hide_the_load_of_a_takeover() {
     let mut now = Instant::now();
     let mut gauge = Gauge::new(now, LIMITS);
     let mut used = Duration::ZERO;
-    for (shard_percent, percent, seconds, pause_ms) in
-        [(0, 100, 8, 60), (PAUSING, 60, 6, 60), (0, 60, 1, 40)]
-    {
+    for (has_lost_node, shard_percent, percent, seconds, pause_ms) in [
+        (false, 0, 100, 8, 60),
+        (false, PAUSING, 60, 6, 40),
+        (true, PAUSING, 50, 59, 180),
+        (true, PAUSING, 50, 8, 20),
+    ] {
+        gauge.sample_region(now, has_lost_node);
         for _ in 0..seconds {
             now += 1000 * MS;
             used += 10 * percent * MS;
@@ -235,7 +241,7 @@ fn read_pause_stays_while_paused_rooms_hide_their_load() {
             };
             gauge.sample_resources(now, resources);
         }
-        assert_eq!(gauge.read_pause(), pause_ms * MS, "{shard_percent} %");
+        assert_eq!(gauge.read_pause(), pause_ms * MS, "after {seconds} s");
     }
 }
 
