@@ -30,7 +30,7 @@ use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::routing::shard_of;
 use flotilla_net::priority;
-use flotilla_net::udp::{BATCH_MAX, SharedPort, Socket, Waker};
+use flotilla_net::udp::{SharedPort, Socket, Waker};
 use flotilla_signal::media::Target;
 use rand::RngCore as _;
 use tokio::sync::{mpsc, oneshot};
@@ -528,7 +528,8 @@ impl Shard {
             } else if !self.handle_commands(now, engine) {
                 return Ok(());
             }
-            let count = self.receive_datagrams(now, engine)?;
+            let read_max = self.read_max();
+            let count = self.receive_datagrams(now, engine, read_max)?;
             self.connections.handle_timeout(now, engine);
             self.flush(engine);
             self.dispatch_events(engine);
@@ -537,7 +538,7 @@ impl Shard {
             let has_more = std::mem::take(&mut self.load.has_more);
             let at_quota = self.load.read_pause().min(self.pause.longest());
             // The timers wait too, because each would be a wakeup.
-            let until = if !at_quota.is_zero() && count < BATCH_MAX && !has_more {
+            let until = if !at_quota.is_zero() && count < read_max && !has_more {
                 now + at_quota
             } else {
                 read_at.min(self.poll_at.unwrap_or(read_at))

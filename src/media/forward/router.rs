@@ -125,6 +125,8 @@ pub struct Router {
     copying: IdMap<PeerId, Instant>,
     /// Indices in `tracks` of the tracks whose packets await fan-out, oldest first.
     pending: VecDeque<usize>,
+    /// See [`Self::pending`]. The shard asks after each datagram, so a sum over the tracks would be quadratic.
+    pending_datagrams: usize,
     events: VecDeque<Event>,
     discards: DiscardCounts,
     /// Accumulated traffic counters of tracks that have been removed.
@@ -158,6 +160,7 @@ impl Router {
             probing: Vec::new(),
             copying: IdMap::default(),
             pending: VecDeque::with_capacity(64),
+            pending_datagrams: 0,
             events: VecDeque::with_capacity(64),
             discards: DiscardCounts::default(),
             removed_traffic: Traffic::default(),

@@ -13,13 +13,26 @@ use super::Shard;
 /// Time budget for TCP and TURN connections between UDP polls. A budget is needed because one read
 /// can yield thousands of frames.
 const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
+/// Datagrams that a shard at its CPU quota reads before it sends. Only the packets of one read share send calls,
+/// so a limit of one batch would undo the read pause.
+const READ_MAX_AT_QUOTA: usize = 16 * BATCH_MAX;
 
 impl Shard {
+    /// Returns the number of datagrams from which a read ends although the socket has more.
+    pub(super) fn read_max(&self) -> usize {
+        if self.load.read_pause().is_zero() {
+            BATCH_MAX
+        } else {
+            READ_MAX_AT_QUOTA
+        }
+    }
+
     /// Returns the number of datagrams, apart from receiver reports.
     pub(super) fn receive_datagrams(
         &mut self,
         now: Instant,
         engine: &mut Engine,
+        read_max: usize,
     ) -> io::Result<usize> {
         // Read every socket while the lease is expired, because a process stall may have made the
         // poll's readiness results stale.
@@ -34,15 +47,15 @@ impl Shard {
             if !reads_all && !self.socket.saw_datagram(&self.extra_sockets, at) {
                 continue;
             }
-            match self.receive_from_socket(now, engine, Some(at)) {
+            match self.receive_from_socket(now, engine, Some(at), read_max) {
                 Ok(count) => taken += count,
                 Err(error) => tracing::debug!(%error, "cannot read from an additional socket"),
             }
         }
         self.receive_reports(now, engine, reads_all)?;
-        taken += self.receive_from_socket(now, engine, None)?;
+        taken += self.receive_from_socket(now, engine, None, read_max)?;
         self.handoff.flush();
-        if taken < BATCH_MAX {
+        if taken < read_max {
             self.drained_at = now;
         }
         Ok(taken)
@@ -114,6 +127,7 @@ impl Shard {
         now: Instant,
         engine: &mut Engine,
         extra_index: Option<usize>,
+        read_max: usize,
     ) -> io::Result<usize> {
         let mut taken = 0;
         let wall = SystemTime::now();
@@ -150,7 +164,7 @@ impl Shard {
                 !engine.is_backed_up()
             })?;
             taken += count;
-            if !self.end_read(engine, count) {
+            if !self.end_read(engine, count) && (count < BATCH_MAX || taken >= read_max) {
                 return Ok(taken);
             }
         }

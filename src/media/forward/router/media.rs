@@ -348,9 +348,11 @@ impl Router {
             wire: &mut Numbering::new(now, track.kind, &mut self.peers, wire),
             events: &mut self.events,
         };
+        let before = track.pending();
         if !track.is_muted && track.enqueue(layer, accepted, &mut context) {
             self.pending.push_back(key);
         }
+        self.pending_datagrams = self.pending_datagrams.saturating_sub(before) + track.pending();
     }
 }
 
@@ -362,21 +364,24 @@ impl Router {
             // The track may have been removed since it was queued.
             if let Some(track) = self.tracks.get_mut(*key) {
                 let wire = &mut Numbering::new(now, track.kind, &mut self.peers, wire);
+                let datagrams = track.pending();
                 if !track.fan_out(self.started_at, wire, &mut self.events) {
                     return false;
                 }
+                self.pending_datagrams = self.pending_datagrams.saturating_sub(datagrams);
                 track.is_queued = false;
             }
             self.pending.pop_front();
         }
+        // Subscribers or tracks may have left since their packets were counted.
+        self.pending_datagrams = 0;
         true
     }
 
     /// Estimates the number of datagrams that [`Self::forward`] would send.
     #[must_use]
-    pub fn pending(&self) -> usize {
-        let tracks = self.pending.iter().filter_map(|key| self.tracks.get(*key));
-        tracks.map(Track::pending).sum()
+    pub const fn pending(&self) -> usize {
+        self.pending_datagrams
     }
 
     /// Returns whether a video frame pending [`Self::forward`] still lacks its last packet.
