@@ -489,10 +489,7 @@ fn expected_deliveries(
             let last = numbers.iter().copied().max().unwrap_or(0);
             let until = if is_last { due } else { last };
             let to = until.min(*to);
-            // The expected range starts at the first message that arrived. If none arrived, the
-            // range starts a grace period after the session began.
-            let arrived = numbers.iter().copied().min();
-            let from = (*first).max(arrived.unwrap_or(session.begun + FIRST_MESSAGE_GRACE));
+            let from = (*first).max(first_expected(session.begun, numbers.iter().copied().min()));
             all.push(Received {
                 stream: format!("data {} to {}", config.from, config.to),
                 numbers,
@@ -504,6 +501,12 @@ fn expected_deliveries(
     all
 }
 
+/// Returns the first message that a session must get: the first that `arrived`, or else one a grace period after it has `begun`.
+/// A takeover can forward some older messages to a client that has just joined. Those promise nothing about their neighbours.
+fn first_expected(begun: u64, arrived: Option<u64>) -> u64 {
+    arrived.map_or(begun + FIRST_MESSAGE_GRACE, |arrived| arrived.max(begun))
+}
+
 fn number(message: &testkit::client::Message) -> Option<u64> {
     let text = std::str::from_utf8(message.user()?).ok()?;
     text.split_once(':')?.1.parse().ok()
@@ -512,6 +515,13 @@ fn number(message: &testkit::client::Message) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn session_must_get_no_message_from_before_its_start() {
+        assert_eq!(first_expected(404, Some(381)), 404);
+        assert_eq!(first_expected(404, Some(406)), 406);
+        assert_eq!(first_expected(404, None), 404 + FIRST_MESSAGE_GRACE);
+    }
 
     #[test]
     fn rtp_test_payload_round_trips_and_corruption_is_detected() {
