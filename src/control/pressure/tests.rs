@@ -109,11 +109,40 @@ fn resources_fill_a_node_at_their_reserves() {
     }
 }
 
+/// The gauge of a node with a CPU quota of `cores`, and the CPU time that the node has `used`.
+struct LimitedNode {
+    gauge: Gauge,
+    now: Instant,
+    used: Duration,
+    cores: f64,
+}
+
+impl LimitedNode {
+    fn new(cores: f64) -> Self {
+        let now = Instant::now();
+        Self {
+            gauge: Gauge::new(now, LIMITS),
+            now,
+            used: Duration::ZERO,
+            cores,
+        }
+    }
+
+    /// Uses `percent` of the quota for a second.
+    fn run_second(&mut self, percent: u32) {
+        self.now += 1000 * MS;
+        self.used += (10.0 * self.cores) as u32 * percent * MS;
+        let resources = Resources {
+            cpu: Some((self.used, self.cores)),
+            ..Resources::default()
+        };
+        self.gauge.sample_resources(self.now, resources);
+    }
+}
+
 #[test]
 fn node_at_its_cpu_quota_reads_in_larger_batches_before_it_is_full() {
-    let mut now = Instant::now();
-    let mut gauge = Gauge::new(now, LIMITS);
-    let mut used = Duration::ZERO;
+    let mut node = LimitedNode::new(0.5);
     for (percent, seconds, pause_ms, pressure) in [
         (90, 3, 0, 36),
         (100, 1, 20, 38),
@@ -127,16 +156,9 @@ fn node_at_its_cpu_quota_reads_in_larger_batches_before_it_is_full() {
         (20, 7, 0, 8),
     ] {
         for _ in 0..seconds {
-            now += 1000 * MS;
-            used += 5 * percent * MS;
-            gauge.sample_resources(
-                now,
-                Resources {
-                    cpu: Some((used, 0.5)),
-                    ..Resources::default()
-                },
-            );
+            node.run_second(percent);
         }
+        let gauge = &node.gauge;
         assert_eq!(
             (gauge.read_pause(), gauge.admission(0, 0).percent),
             (pause_ms * MS, pressure),
@@ -175,9 +197,7 @@ fn late_signalling_pauses_rooms_only_at_the_quota_after_a_loss() {
 
 #[test]
 fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
-    let mut now = Instant::now();
-    let mut gauge = Gauge::new(now, LIMITS);
-    let mut used = Duration::ZERO;
+    let mut node = LimitedNode::new(1.0);
     for (has_lost_node, percent, seconds, pause_ms, shedding) in [
         (false, 100, 2, 20, 40),
         (false, 80, 3, 20, 51),
@@ -195,15 +215,10 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
         (false, 72, 3, 60, FULL),
     ] {
         for _ in 0..seconds {
-            now += 1000 * MS;
-            used += 10 * percent * MS;
-            let resources = Resources {
-                cpu: Some((used, 1.0)),
-                ..Resources::default()
-            };
-            gauge.sample_resources(now, resources);
-            gauge.sample_region(now, has_lost_node);
+            node.run_second(percent);
+            node.gauge.sample_region(node.now, has_lost_node);
         }
+        let gauge = &node.gauge;
         if has_lost_node && seconds > 1 {
             assert!(gauge.admission(0, 0).percent >= FULL, "{percent} %");
         }
@@ -217,30 +232,23 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
 
 #[test]
 fn read_pause_stays_while_paused_rooms_hide_the_load_of_a_takeover() {
-    let mut now = Instant::now();
-    let mut gauge = Gauge::new(now, LIMITS);
-    let mut used = Duration::ZERO;
+    let mut node = LimitedNode::new(1.0);
     for (has_lost_node, shard_percent, percent, seconds, pause_ms) in [
         (false, 0, 100, 8, 60),
         (false, PAUSING, 60, 6, 40),
         (true, PAUSING, 50, 59, 180),
         (true, PAUSING, 50, 8, 20),
     ] {
-        gauge.sample_region(now, has_lost_node);
+        node.gauge.sample_region(node.now, has_lost_node);
+        let sample = Sample {
+            shard_percent,
+            ..Sample::default()
+        };
+        node.gauge.sample(node.now, sample);
         for _ in 0..seconds {
-            now += 1000 * MS;
-            used += 10 * percent * MS;
-            let sample = Sample {
-                shard_percent,
-                ..Sample::default()
-            };
-            gauge.sample(now, sample);
-            let resources = Resources {
-                cpu: Some((used, 1.0)),
-                ..Resources::default()
-            };
-            gauge.sample_resources(now, resources);
+            node.run_second(percent);
         }
+        let gauge = &node.gauge;
         assert_eq!(gauge.read_pause(), pause_ms * MS, "after {seconds} s");
     }
 }
