@@ -2,7 +2,7 @@
 //! with the node's other timers.
 //!
 //! While all running members acknowledge in time, the Raft group is steady and the heartbeat interval
-//! doubles. Election timeouts do not change.
+//! doubles. It also does at the CPU limit. Election timeouts do not change.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

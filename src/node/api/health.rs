@@ -32,7 +32,7 @@ const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(4);
 const ANSWER_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Timeout of that read, with the wait for a leader.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a node that hears a majority stays ready without a confirmed log. A slow election would otherwise make
+/// How long a node that reaches a majority stays ready without a confirmed log. A slow election would otherwise make
 /// all nodes unready just when clients resume, and a native SDK joins again after one refused resume.
 const ELECTION_GRACE: Duration = Duration::from_secs(5);
 /// How long a node without a quorum waits to hear that it was removed.
@@ -56,7 +56,7 @@ impl Confirmation {
     async fn obstacle(
         &self,
         group: &Group,
-        hears_majority: impl Fn() -> bool,
+        reaches_majority: impl Fn() -> bool,
     ) -> Option<&'static str> {
         let last = self
             .0
@@ -86,7 +86,7 @@ impl Confirmation {
         }
         let may_be_electing = || {
             let since = self.0.borrow().unconfirmed_since;
-            since.is_some_and(|since| since.elapsed() < ELECTION_GRACE) && hears_majority()
+            since.is_some_and(|since| since.elapsed() < ELECTION_GRACE) && reaches_majority()
         };
         let wait = if last.is_some() {
             ANSWER_DELAY_MAX
@@ -183,9 +183,11 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
             .next()
             .is_some();
     // The lease shows that the majority hears this node too, and that no other node has its clients.
-    let hears_majority =
+    let reaches_majority =
         || shared.hears_majority() && shared.sessions.shards.lease().holds(Instant::now());
-    let confirmation = shared.confirmation.obstacle(&shared.group, hears_majority);
+    let confirmation = shared
+        .confirmation
+        .obstacle(&shared.group, reaches_majority);
     Some(if !shared.open.load(Ordering::Relaxed) {
         "this node is stopping"
     } else if own == Some(NodeState::Draining) {

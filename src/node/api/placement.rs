@@ -231,7 +231,7 @@ impl Shared {
         }
     }
 
-    /// Whether a majority of the voters answers this node's pings.
+    /// Whether this node has recently heard from a majority of the voters. They may not hear it.
     pub(super) fn hears_majority(&self) -> bool {
         let (_, voters) = self.group.voters();
         let heard = voters
