@@ -107,6 +107,7 @@ impl GroupConfig {
     pub(crate) fn timeouts(&self) -> Timeouts {
         Timeouts {
             call: self.call_timeout,
+            heartbeat: self.election.1,
             append: self.append_timeout,
             snapshot: self.snapshot_timeout,
         }

@@ -62,6 +62,9 @@ const CORRECTION_LIFETIME: Duration = Duration::from_secs(10);
 pub(crate) struct Timeouts {
     /// Timeout for unary RPCs and for opening a stream.
     pub(crate) call: Duration,
+    /// Timeout for a heartbeat's acknowledgement. The next heartbeat waits for it, so it must end before
+    /// the follower's election timer, which adds the leader's lease to the election timeout.
+    pub(crate) heartbeat: Duration,
     /// Timeout for an append's acknowledgement, including the peer's disk write.
     pub(crate) append: Duration,
     /// Timeout for a whole Raft snapshot transfer.
@@ -504,9 +507,10 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<AppendResult> {
-        let deadline = option.hard_ttl();
+        // openraft proposes one heartbeat interval, but accepts a later response. Without it, no read is confirmed.
+        let deadline = self.network.timeouts.heartbeat;
         if !self.outage.allows_attempt(Instant::now()) {
             return Err(Unreachable::from_string("the peer is down").into());
         }
@@ -648,6 +652,7 @@ fn chunks(vote: Vote, snapshot: Snapshot) -> impl Iterator<Item = proto::Snapsho
 #[cfg(test)]
 mod tests {
     use std::io;
+    use std::path::Path;
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use flotilla_storage::{Identity, Storage};
@@ -655,6 +660,7 @@ mod tests {
 
     use super::*;
     use crate::channels::Dialer;
+    use crate::config::GroupConfig;
     use crate::envelope::Cluster;
     use crate::types::SnapshotMeta;
 
@@ -676,19 +682,25 @@ mod tests {
         );
     }
 
-    #[tokio::test]
-    async fn raft_client_does_not_dial_another_node_until_it_sends_the_first_rpc() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+    /// Returns a connection to a peer that refuses it after `delay`, and the count of its attempts.
+    fn refused_connection(
+        folder: &Path,
+        purpose: Purpose,
+        delay: Duration,
+    ) -> (Connection, Arc<AtomicU32>) {
         let identity = Identity {
             cluster: None,
             node: 1,
         };
-        let storage = Storage::open(folder.path(), identity).expect("opens");
+        let storage = Storage::open(folder, identity).expect("opens");
         let calls = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&calls);
         let dialer: Dialer = Arc::new(move |_| {
             counted.fetch_add(1, Ordering::Relaxed);
-            Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
+            Box::pin(async move {
+                tokio::time::sleep(delay).await;
+                Err(io::ErrorKind::ConnectionRefused.into())
+            })
         });
         let network = Network {
             local: Local {
@@ -698,11 +710,7 @@ mod tests {
                 cluster: Cluster::new(storage),
             },
             channels: Channels::with_dialer(dialer),
-            timeouts: Arc::new(Timeouts {
-                call: Duration::from_secs(30),
-                append: Duration::from_secs(30),
-                snapshot: Duration::from_secs(30),
-            }),
+            timeouts: Arc::new(GroupConfig::new(NodeId(1), "n1:1", folder).timeouts()),
             addresses: Addresses::default(),
             demand: Arc::default(),
         };
@@ -710,7 +718,36 @@ mod tests {
             address: "n2:1".to_owned(),
             incarnation: 2,
         };
-        let mut connection = network.connection(NodeId(2), &member, Purpose::Replication);
+        (network.connection(NodeId(2), &member, purpose), calls)
+    }
+
+    fn empty_append() -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest {
+            vote: Vote::new_committed(1, NodeId(1)),
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn heartbeat_waits_longer_than_its_interval_but_not_until_the_follower_campaigns() {
+        for (delay_ms, times_out) in [(250, false), (350, true)] {
+            let folder = tempfile::tempdir().expect("a temporary folder");
+            let delay = Duration::from_millis(delay_ms);
+            let (mut connection, _) = refused_connection(folder.path(), Purpose::Heartbeat, delay);
+            let interval = RPCOption::new(Duration::from_millis(50));
+            let result = connection.append_entries(empty_append(), interval).await;
+            let has_timed_out = matches!(result, Err(RPCError::Timeout(_)));
+            assert_eq!(has_timed_out, times_out, "{result:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn raft_client_does_not_dial_another_node_until_it_sends_the_first_rpc() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let (mut connection, calls) =
+            refused_connection(folder.path(), Purpose::Replication, Duration::ZERO);
         let (requests, waiting) = mpsc::channel(1);
         let mut opening = Box::pin(connection.pipeline(ReceiverStream::new(waiting)));
         for _ in 0..100 {
@@ -718,13 +755,10 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert_eq!(calls.load(Ordering::Relaxed), 0);
-        let request = AppendEntriesRequest {
-            vote: Vote::new_committed(1, NodeId(1)),
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        requests.send(request).await.expect("receiver is open");
+        requests
+            .send(empty_append())
+            .await
+            .expect("receiver is open");
         let refused = opening.await.err();
         assert!(
             matches!(refused, Some(RPCError::Unreachable(_))),
