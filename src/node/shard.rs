@@ -502,6 +502,7 @@ impl Shard {
     }
 
     fn event_loop(&mut self, engine: &mut Engine) -> io::Result<()> {
+        let mut paused = Duration::ZERO;
         loop {
             let wait = self.wait_time();
             self.socket.watch_connections(self.connections.descriptor());
@@ -518,7 +519,7 @@ impl Shard {
                 .watch_reports(watched.map(|reports| &reports.socket));
             self.socket.wait(&self.extra_sockets, wait)?;
             let now = Instant::now();
-            let late = lateness(self.iteration_start, wait, now);
+            let late = lateness(self.iteration_start + paused, wait, now);
             if wait.is_some() {
                 self.record_lateness(late);
             }
@@ -548,9 +549,8 @@ impl Shard {
             if count > 0 {
                 self.latency.record(done - now);
             }
-            if until > done {
-                std::thread::sleep(until - done);
-            }
+            paused = until.saturating_duration_since(done);
+            std::thread::sleep(paused);
         }
     }
 
