@@ -184,6 +184,18 @@ impl Pressure {
     }
 }
 
+/// How a CPU quota affects a node.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum CpuLimit {
+    /// The node has no quota, or does not reach it.
+    #[default]
+    Below,
+    /// The media threads pause between reads. The kernel delays the node in most periods.
+    Reached,
+    /// The node also takes over another node's calls. The kernel may stop it for several periods in a row.
+    Takeover,
+}
+
 /// A node's configured limits. A limit of 0 is off.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Limits {
@@ -326,6 +338,12 @@ impl Gauge {
         self.quota.read_pause()
     }
 
+    /// Returns how the CPU quota affects this node at `now`.
+    #[must_use]
+    pub fn cpu_limit(&self, now: Instant) -> CpuLimit {
+        self.quota.cpu_limit(now)
+    }
+
     /// Returns the least time between two restores or resumes, or `None` unless the node is near its CPU quota.
     /// All at once, they would use up the quota, and the kernel would throttle the media threads too.
     #[must_use]
@@ -336,6 +354,11 @@ impl Gauge {
     /// Records whether a node of the region is lost. Its takeover needs the reserve of the CPU quota at once.
     pub fn sample_region(&mut self, now: Instant, has_lost_node: bool) {
         self.quota.sample_region(now, has_lost_node);
+    }
+
+    /// Records that this node has started in a region with calls. The rooms that move here may use the reserve too.
+    pub fn expect_rooms(&mut self, now: Instant) {
+        self.quota.expect_rooms(now);
     }
 
     /// Returns the least pressure by which the media threads shed, because they share the CPU quota with signalling.

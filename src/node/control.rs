@@ -185,9 +185,7 @@ impl Follower {
         self.mesh
             .set_lost(|node| state.node(node).is_none_or(|node| node.state.is_lost()));
         (self.close_forwarded)(state);
-        if is_idle(state) {
-            self.mesh.liveness().honor_previous_grace();
-        }
+        self.mesh.liveness().honor_previous_grace();
     }
 
     async fn send(&self, actions: Vec<ReconcileAction>) {

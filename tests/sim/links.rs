@@ -6,8 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_control::liveness::table::is_idle;
-
 use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_node::hub::rooms::Outgoing;
@@ -126,9 +124,7 @@ impl World {
             process.links.entry(*other).or_default();
         }
         self.listen_to(id, &others);
-        if is_idle(state) {
-            self.process(id).liveness.honor_previous_grace();
-        }
+        self.process(id).liveness.honor_previous_grace();
     }
 
     /// Sends the messages that the node's local rooms have queued for other nodes, and schedules

@@ -10,6 +10,7 @@ use flotilla_control::liveness::detector::{FailureDetector, RECHECK_DELAY, Step,
 use flotilla_control::liveness::fence::{Action, Guard, Recovery, recovery};
 use flotilla_control::liveness::table::{HealthFault, IndirectPing, is_idle};
 use flotilla_control::orphans::Orphan;
+use flotilla_control::pressure::CpuLimit;
 use flotilla_control::pressure::{Cause, OVERLOADED, Pressure};
 use flotilla_control::rebalance::Reason;
 use flotilla_model::State;
@@ -251,21 +252,18 @@ impl World {
                 boot,
                 to,
                 sent,
-                is_idle,
+                grace,
             } => {
                 if to != process.boot {
                     self.datagram(own, other, Message::Refused { broke: true });
                     return;
                 }
                 process.liveness.record_ping(NodeId(from), boot, now);
-                let ping_pause = match (is_idle, forgets) {
-                    (false, _) => None,
-                    (true, false) => process.liveness.grant_grace(NodeId(from), boot, now),
-                    (true, true) => process
-                        .liveness
-                        .clone()
-                        .grant_grace(NodeId(from), boot, now),
-                };
+                let ping_pause = grace.and_then(|request| {
+                    let mut copy = forgets.then(|| process.liveness.clone());
+                    let table = copy.as_mut().unwrap_or(&mut process.liveness);
+                    table.grant_grace(NodeId(from), boot, request, now)
+                });
                 let boot = process.boot;
                 self.stream(
                     own,
@@ -375,9 +373,19 @@ impl World {
     fn send_pings(&mut self, id: u64) {
         let now = self.instant();
         let here = self.now;
-        let is_idle = is_idle(self.node(id).replica.state());
+        let state = self.node(id).replica.state();
+        let is_idle = is_idle(state);
+        // Every second node has a CPU limit.
+        let is_throttled =
+            id.is_multiple_of(2) && state.nodes.values().any(|node| node.state.is_lost());
         let process = self.process(id);
         process.liveness.set_idle(is_idle);
+        process.liveness.cpu_limit = if is_throttled {
+            CpuLimit::Takeover
+        } else {
+            CpuLimit::Below
+        };
+        let grace = process.liveness.wants_grace(FAILURE_TIMEOUT / 5);
         let boot = process.boot;
         let mut sends = Vec::new();
         for (other, stream) in &mut process.ping_streams {
@@ -393,7 +401,7 @@ impl World {
                                 boot,
                                 to,
                                 sent,
-                                is_idle,
+                                grace,
                             }),
                         ));
                     }

@@ -24,8 +24,8 @@ pub enum Message {
         to: BootId,
         /// Time at which the ping was sent, echoed in the `Pong`.
         sent: Time,
-        /// Whether the sender is idle and asks to pause its pings.
-        is_idle: bool,
+        /// Why the sender asks to pause its pings, if it does.
+        grace: Option<flotilla_control::liveness::table::GraceRequest>,
     },
     /// The response to a ping.
     Pong {

@@ -10,9 +10,12 @@
 //! round 1   node 2 ─ ping → node 1 ─ reply → node 2 ─ confirmation → node 1
 //! ```
 //!
-//! In a region without participants, a reply grants a grace period of [`IDLE_GRACE`] in which silence is
+//! In a region without participants, a reply grants a grace period of [`GRACE`] in which silence is
 //! not counted. The other node skips its pings during that period. Its lease still expires before
 //! it can be declared lost.
+//!
+//! A node that takes over calls at its CPU limit gets such grace periods too. The kernel delays its pings by
+//! several hundred milliseconds, which would otherwise end its lease.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,7 +24,7 @@ use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};
 
 use super::delay::Delays;
-use crate::pressure::Pressure;
+use crate::pressure::{CpuLimit, Pressure};
 
 /// A fault of a node that still responds to pings.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -54,12 +57,20 @@ pub enum Finding {
 const REFUSALS_MIN: u32 = 2;
 /// Age at which a refused connection no longer indicates a crash.
 const REFUSAL_AGE: Duration = Duration::from_secs(1);
-/// Grace period in which a node may skip pings while its region has no participants. Detecting a
-/// frozen node can take this much longer.
+/// Grace period in which a node may skip pings. Detecting a frozen node can take this much longer.
 ///
 /// Never raise this value. A restarted node assumes that the grace periods it granted earlier were
 /// at most this long.
-pub const IDLE_GRACE: Duration = Duration::from_millis(1100);
+pub const GRACE: Duration = Duration::from_millis(1100);
+
+/// Why a node asks for a grace period.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum GraceRequest {
+    /// Its region has no participants.
+    Idle,
+    /// It takes over calls at its CPU limit.
+    Throttled,
+}
 
 /// Results of the pings and connection attempts between this node and one other node.
 #[derive(Clone, Copy, Debug)]
@@ -78,8 +89,10 @@ pub struct Liveness {
     granted_until: Option<Instant>,
     /// End of the grace period in which this node may skip its pings to the peer.
     grace_until: Option<Instant>,
-    /// When this node last skipped a ping because the region had no participants.
+    /// The latest time in a grace period that counts as contact.
     skipped_at: Option<Instant>,
+    /// When a [throttled](GraceRequest::Throttled) node next renews its grace period.
+    renews_at: Option<Instant>,
     /// When the node's last message arrived on an inter-node link, possibly through a detour.
     pub reached: Option<Instant>,
     /// Send time of the newest link heartbeat that the node answered, possibly through a detour.
@@ -109,6 +122,7 @@ impl Liveness {
             granted_until: None,
             grace_until: None,
             skipped_at: None,
+            renews_at: None,
             reached: None,
             echoed: None,
             broke: None,
@@ -132,7 +146,7 @@ impl Liveness {
 
     /// Returns the last time at which the peer certainly considered this node alive. This is
     /// normally the send time of the newest message that the peer acknowledged. A ping that the
-    /// peer allowed this node to skip also counts.
+    /// peer allowed this node to skip also counts. For a throttled node, that can lie in the future.
     #[must_use]
     pub fn contact(&self) -> Option<Instant> {
         self.answered.max(self.confirmed).max(self.skipped_at)
@@ -212,8 +226,8 @@ pub struct LivenessTable {
     own_fault: HealthFault,
     /// The pressure that this node reports.
     pub own_pressure: Pressure,
-    /// Whether this node is at its CPU limit. The kernel then delays it in most periods.
-    pub is_at_cpu_limit: bool,
+    /// How this node's CPU limit affects it.
+    pub cpu_limit: CpuLimit,
 }
 
 impl LivenessTable {
@@ -298,9 +312,10 @@ impl LivenessTable {
             let heard = peer.silent_from().max(peer.reached.unwrap_or(peer.since));
             now.saturating_duration_since(heard) >= within * 10
         };
-        let within = within * (1 + u32::from(self.is_at_cpu_limit));
+        let is_at_limit = self.cpu_limit != CpuLimit::Below;
+        let within = within * (1 + u32::from(is_at_limit));
         (self.peers.values()).all(|peer| peer.answers(now, within) || is_down(peer))
-            && (self.is_at_cpu_limit || self.delays.recent(now).next().is_none())
+            && (is_at_limit || self.delays.recent(now).next().is_none())
     }
 
     /// Returns whether every peer [answers](Liveness::answers).
@@ -309,11 +324,22 @@ impl LivenessTable {
         self.peers.values().all(|peer| peer.answers(now, within))
     }
 
-    /// Returns whether this node should ask the others for permission to skip pings. It asks only
-    /// while the region has no participants. With a long ping `interval`, there is nothing to skip.
+    /// Returns why this node asks the others for permission to skip pings, if it does.
+    /// With a long ping `interval`, there is nothing to skip.
     #[must_use]
-    pub fn wants_grace(&self, interval: Duration) -> bool {
-        self.is_idle && interval < IDLE_GRACE / 2
+    pub fn wants_grace(&self, interval: Duration) -> Option<GraceRequest> {
+        (self.is_throttled().then_some(GraceRequest::Throttled))
+            .or(self.is_idle.then_some(GraceRequest::Idle))
+            .filter(|_| interval < GRACE / 2)
+    }
+
+    /// Whether this node takes over calls at its CPU limit. A crashed node's clients resume before the log names it.
+    fn is_throttled(&self) -> bool {
+        match self.cpu_limit {
+            CpuLimit::Below => false,
+            CpuLimit::Reached => self.peers.values().any(|peer| peer.broke.is_some()),
+            CpuLimit::Takeover => true,
+        }
     }
 
     /// Whether this node has neither participants nor another node to watch.
@@ -329,21 +355,27 @@ impl LivenessTable {
     }
 
     /// Allows `node` to pause its pings, and returns the length of the pause. Returns `None` if
-    /// this node sees participants in the region.
-    pub fn grant_grace(&mut self, node: NodeId, boot: BootId, now: Instant) -> Option<Duration> {
+    /// `node` takes the region for idle, but this node sees participants.
+    pub fn grant_grace(
+        &mut self,
+        node: NodeId,
+        boot: BootId,
+        request: GraceRequest,
+        now: Instant,
+    ) -> Option<Duration> {
         let peer = self.peers.get_mut(&node)?;
-        (self.is_idle && peer.boot == Some(boot)).then(|| {
-            peer.granted_until = Some(now + IDLE_GRACE);
-            IDLE_GRACE
+        let is_justified = self.is_idle || request == GraceRequest::Throttled;
+        (is_justified && peer.boot == Some(boot)).then(|| {
+            peer.granted_until = Some(now + GRACE);
+            GRACE
         })
     }
 
-    /// Delays each node's failure timeout by [`IDLE_GRACE`]. Call this at startup in a region
-    /// without participants. Before it restarted, this node may have allowed the others to skip
-    /// pings for that long.
+    /// Delays each node's failure timeout by [`GRACE`]. Call this at startup.
+    /// Before it restarted, this node may have allowed the others to skip pings for that long.
     pub fn honor_previous_grace(&mut self) {
         for peer in self.peers.values_mut() {
-            peer.granted_until = peer.granted_until.max(Some(peer.since + IDLE_GRACE));
+            peer.granted_until = peer.granted_until.max(Some(peer.since + GRACE));
         }
     }
 
@@ -353,29 +385,43 @@ impl LivenessTable {
     /// `length`, to allow for clock drift. An unhealthy node is still pinged, because only a ping
     /// reply reports its recovery.
     pub fn begin_grace(&mut self, node: NodeId, sent: Instant, length: Duration) {
+        let is_throttled = self.is_throttled();
         if let Some(peer) = self.peers.get_mut(&node)
             && peer.answered == Some(sent)
             && peer.health_fault.is_none()
         {
-            peer.grace_until = Some(sent + length.min(IDLE_GRACE) * 9 / 10);
+            peer.grace_until = Some(sent + length.min(GRACE) * 9 / 10);
+            // The kernel may stop a throttled node before its timer records the skipped pings.
+            if is_throttled {
+                peer.skipped_at = peer.skipped_at.max(peer.grace_until);
+            }
         }
     }
 
     /// Returns whether `node` currently allows this node to skip pings. If so, records the skipped
     /// ping as successful, so that the lease is still renewed.
+    ///
+    /// A throttled node pings after a third of the period, so that the reply may take the rest.
     pub fn use_grace(&mut self, node: NodeId, now: Instant) -> bool {
+        let is_throttled = self.is_throttled();
         let holds = |peer: &&mut Liveness| peer.grace_until.is_some_and(|until| now < until);
         match self.peers.get_mut(&node).filter(holds) {
+            Some(peer) if is_throttled => {
+                let skips = peer.renews_at.is_some_and(|at| now < at);
+                if !skips {
+                    peer.renews_at = Some(now + GRACE / 3);
+                }
+                skips
+            }
             Some(peer) if self.is_idle => {
-                peer.skipped_at = Some(now);
+                peer.skipped_at = peer.skipped_at.max(Some(now));
                 true
             }
             _ => false,
         }
     }
 
-    /// Resumes pinging `node`. Pings pause while the region has no participants, but
-    /// [`LivenessTable::find`] needs a recent reply.
+    /// Resumes pinging `node`. Pings pause in a grace period, but [`LivenessTable::find`] needs a recent reply.
     pub fn end_grace(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.grace_until = None;
@@ -555,11 +601,11 @@ mod tests {
         table.tick(start + ms(430), ms(100));
         answer(&mut table, 3_400);
         assert!(!is_steady(&table, 3_400), "this process was late");
-        table.is_at_cpu_limit = true;
+        table.cpu_limit = CpuLimit::Reached;
         assert!(is_steady(&table, 3_400), "delays are usual at the limit");
         assert!(is_steady(&table, 3_690));
         assert!(!is_steady(&table, 3_700), "the peer is late even so");
-        table.is_at_cpu_limit = false;
+        table.cpu_limit = CpuLimit::Below;
         assert!(is_steady(&table, 3_500));
         assert!(!is_steady(&table, 4_850));
         assert!(is_steady(&table, 4_900), "the node is down");
@@ -653,7 +699,7 @@ mod tests {
         table.set_idle(true);
         table.insert(NodeId(2), start);
         table.record_reply(NodeId(2), BootId(7), start, HealthFault::None, start);
-        table.begin_grace(NodeId(2), start, IDLE_GRACE);
+        table.begin_grace(NodeId(2), start, GRACE);
         table
     }
 
@@ -663,11 +709,49 @@ mod tests {
         let node = NodeId(2);
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = in_grace_period(start);
-        table.begin_grace(node, start, IDLE_GRACE * 100);
-        table.begin_grace(node, at(5_000), IDLE_GRACE);
+        table.begin_grace(node, start, GRACE * 100);
+        table.begin_grace(node, at(5_000), GRACE);
         assert!(table.use_grace(node, at(900)));
         assert!(!table.use_grace(node, at(1_000)));
         assert_eq!(table.peers[&node].contact(), Some(at(900)));
+    }
+
+    #[test]
+    fn node_at_its_cpu_limit_asks_for_grace_only_during_a_takeover() {
+        let start = Instant::now();
+        for (limit, has_crashed_peer, asks) in [
+            (CpuLimit::Below, true, false),
+            (CpuLimit::Reached, false, false),
+            (CpuLimit::Reached, true, true),
+            (CpuLimit::Takeover, false, true),
+        ] {
+            let mut table = in_grace_period(start);
+            table.set_idle(false);
+            table.cpu_limit = limit;
+            if has_crashed_peer {
+                table.record_broken_stream(NodeId(2), start);
+            }
+            let expected = asks.then_some(GraceRequest::Throttled);
+            assert_eq!(table.wants_grace(INTERVAL), expected, "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn throttled_node_has_contact_while_its_peer_counts_no_silence_and_renews_that_early() {
+        let start = Instant::now();
+        let (node, boot) = (NodeId(2), BootId(7));
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut table = in_grace_period(start);
+        table.set_idle(false);
+        let granted = table.grant_grace(node, boot, GraceRequest::Throttled, start);
+        table.cpu_limit = CpuLimit::Takeover;
+        table.begin_grace(node, start, granted.expect("a busy peer grants it too"));
+        let peer = table.peers[&node];
+        assert_eq!(peer.contact(), Some(at(990)));
+        assert_eq!(peer.silent_from(), at(1_100));
+        let pings = (1..=11).filter(|tick| !table.use_grace(node, at(tick * 100)));
+        assert_eq!(Vec::from_iter(pings), [1, 5, 9, 10, 11]);
+        assert_eq!(table.peers[&node].contact(), Some(at(990)), "no reply came");
     }
 
     #[test]
@@ -693,10 +777,11 @@ mod tests {
         let start = Instant::now();
         let node = NodeId(2);
         let mut table = in_grace_period(start);
-        assert!(table.wants_grace(INTERVAL) && !table.wants_grace(INTERVAL * 10));
-        let next = start + IDLE_GRACE;
+        assert_eq!(table.wants_grace(INTERVAL), Some(GraceRequest::Idle));
+        assert_eq!(table.wants_grace(INTERVAL * 10), None);
+        let next = start + GRACE;
         table.record_reply(node, BootId(7), next, HealthFault::Disk, next);
-        table.begin_grace(node, next, IDLE_GRACE);
+        table.begin_grace(node, next, GRACE);
         assert!(!table.use_grace(node, next + INTERVAL));
     }
 
@@ -704,19 +789,24 @@ mod tests {
     fn agreed_pause_in_pings_between_idle_nodes_does_not_count_toward_the_failure_timeout() {
         let start = Instant::now();
         let node = NodeId(2);
-        let silence = |table: &LivenessTable| {
-            table.silence(&table.peers[&node], start + IDLE_GRACE + INTERVAL)
-        };
+        let silence =
+            |table: &LivenessTable| table.silence(&table.peers[&node], start + GRACE + INTERVAL);
         let mut table = in_grace_period(start);
         assert_eq!(
-            table.grant_grace(node, BootId(8), start),
+            table.grant_grace(node, BootId(8), GraceRequest::Idle, start),
             None,
             "another boot id"
         );
-        assert_eq!(silence(&table), IDLE_GRACE + INTERVAL);
-        assert_eq!(table.grant_grace(node, BootId(7), start), Some(IDLE_GRACE));
+        assert_eq!(silence(&table), GRACE + INTERVAL);
+        assert_eq!(
+            table.grant_grace(node, BootId(7), GraceRequest::Idle, start),
+            Some(GRACE)
+        );
         table.set_idle(false);
-        assert_eq!(table.grant_grace(node, BootId(7), start + INTERVAL), None);
+        assert_eq!(
+            table.grant_grace(node, BootId(7), GraceRequest::Idle, start + INTERVAL),
+            None
+        );
         assert_eq!(
             silence(&table),
             INTERVAL,

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{FULL, PAUSING, Rate, SPARE, scale};
+use super::{CpuLimit, FULL, PAUSING, Rate, SPARE, scale};
 
 /// Period over which the CPU time is averaged. A level lasts at least this long.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -20,6 +20,8 @@ const USED_UP: u64 = 95;
 const TAKEOVER_PERIOD: Duration = Duration::from_secs(60);
 /// In that period, the last level lasts down to this use in percent. The arriving calls need the rest.
 const RESERVE_NEEDED: u64 = 65;
+/// In that period, the last level begins at this use, at which paused rooms would otherwise stay paused.
+const RESERVE_FROM: u64 = 90;
 
 /// One length of the pause.
 struct Level {
@@ -30,8 +32,8 @@ struct Level {
     pressure: [(u64, u32); 2],
 }
 
-/// The pauses are whole audio frames. The last one absorbs a takeover: only the loss of a node starts it,
-/// and it admits no call.
+/// The pauses are whole audio frames. The last one absorbs a takeover: it starts only in a
+/// [`TAKEOVER_PERIOD`], and admits no call.
 const LEVELS: [Level; 5] = [
     Level {
         pause: Duration::ZERO,
@@ -52,7 +54,7 @@ const LEVELS: [Level; 5] = [
         pause: Duration::from_millis(60),
         uses: 70..u64::MAX,
         // Without a reserve, this node is no place for another node's paused rooms.
-        pressure: [(80, 60), (90, PAUSING)],
+        pressure: [(80, 60), (RESERVE_FROM, PAUSING)],
     },
     Level {
         pause: Duration::from_millis(180),
@@ -101,12 +103,11 @@ impl Quota {
         }
         let level = &LEVELS[self.level];
         self.percent = scale(used, &level.pressure);
-        let is_taking_over = self.takes_over_until.is_some_and(|until| now < until);
         let uses = match self.level {
-            _ if !is_taking_over => level.uses.clone(),
-            _ if is_shedding && self.is_at_last_step() => 0..USED_UP,
+            _ if !self.is_taking_over(now) => level.uses.clone(),
+            _ if is_shedding && self.is_at_last_step() => 0..RESERVE_FROM,
             RESERVE => RESERVE_NEEDED..u64::MAX,
-            _ => level.uses.start..level.uses.end.min(USED_UP),
+            _ => level.uses.start..level.uses.end.min(RESERVE_FROM),
         };
         if used >= uses.end && self.level < RESERVE {
             self.level += 1;
@@ -123,7 +124,7 @@ impl Quota {
         if std::mem::replace(&mut self.has_lost_node, has_lost_node) || !has_lost_node {
             return;
         }
-        self.takes_over_until = Some(now + TAKEOVER_PERIOD);
+        self.expect_rooms(now);
         if self.level > 0 {
             let is_rising = self.used >= LEVELS[self.level].uses.end;
             self.level = (self.level + 2 + usize::from(is_rising)).min(RESERVE);
@@ -131,11 +132,28 @@ impl Quota {
         }
     }
 
+    /// Begins a [`TAKEOVER_PERIOD`].
+    pub(super) fn expect_rooms(&mut self, now: Instant) {
+        self.takes_over_until = Some(now + TAKEOVER_PERIOD);
+    }
+
+    fn is_taking_over(&self, now: Instant) -> bool {
+        self.takes_over_until.is_some_and(|until| now < until)
+    }
+
+    pub(super) fn cpu_limit(&self, now: Instant) -> CpuLimit {
+        match self.level {
+            0 => CpuLimit::Below,
+            level if level == RESERVE || self.is_taking_over(now) => CpuLimit::Takeover,
+            _ => CpuLimit::Reached,
+        }
+    }
+
     pub(super) const fn has_lost_node(&self) -> bool {
         self.has_lost_node
     }
 
-    /// Whether only the loss of a node can lengthen the read pause.
+    /// Whether only a takeover can lengthen the read pause.
     pub(super) const fn is_at_last_step(&self) -> bool {
         LEVELS[self.level].uses.end == u64::MAX
     }

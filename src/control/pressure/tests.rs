@@ -202,7 +202,7 @@ fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
         (false, 100, 2, 20, 40),
         (false, 80, 3, 20, 51),
         (true, 80, 1, 60, 51),
-        (true, 92, 2, 60, PAUSING),
+        (true, 88, 2, 60, 76),
         (true, 100, 2, 180, MAX),
         (true, 70, 4, 180, FULL),
         (true, 60, 2, 60, FULL),
@@ -250,6 +250,25 @@ fn read_pause_stays_while_paused_rooms_hide_the_load_of_a_takeover() {
         }
         let gauge = &node.gauge;
         assert_eq!(gauge.read_pause(), pause_ms * MS, "after {seconds} s");
+    }
+}
+
+#[test]
+fn node_that_starts_among_calls_has_the_reserve_for_a_minute() {
+    for (expects_rooms, idle_seconds, pause_ms, limit) in [
+        (false, 0, 60, CpuLimit::Reached),
+        (true, 0, 180, CpuLimit::Takeover),
+        (true, 60, 60, CpuLimit::Reached),
+    ] {
+        let mut node = LimitedNode::new(1.0);
+        if expects_rooms {
+            node.gauge.expect_rooms(node.now);
+        }
+        (0..idle_seconds).for_each(|_| node.run_second(10));
+        assert_eq!(node.gauge.cpu_limit(node.now), CpuLimit::Below);
+        (0..12).for_each(|_| node.run_second(100));
+        assert_eq!(node.gauge.read_pause(), pause_ms * MS);
+        assert_eq!(node.gauge.cpu_limit(node.now), limit);
     }
 }
 

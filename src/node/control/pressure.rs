@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::health::{HealthCheck, HealthSample};
+use flotilla_control::liveness::table::is_idle;
 use flotilla_control::pressure::sickness::{Sickness, Signs};
 use flotilla_control::pressure::{
-    Cause, FULL, MAX, OVERLOADED, Pressure, Resources, SPARE, Sample,
+    Cause, CpuLimit, FULL, MAX, OVERLOADED, Pressure, Resources, SPARE, Sample,
 };
 use flotilla_model::cluster::NodeState;
 use flotilla_raft::interval::aligned_interval;
@@ -36,6 +37,9 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
     let mut reading: Option<JoinHandle<Resources>> = None;
     let mut read_at = None;
     let mut logged = (0, Instant::now());
+    if !is_idle(&node.group.state()) {
+        node.gauge().expect_rooms(Instant::now());
+    }
     let mut interval = aligned_interval(INTERVAL);
     loop {
         interval.tick().await;
@@ -68,9 +72,9 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
         for shard in node.shards.handles() {
             shard.load().set_quota(gauge.read_pause(), shedding);
         }
-        let is_at_cpu_limit = !gauge.read_pause().is_zero();
-        node.group.set_at_cpu_limit(is_at_cpu_limit);
-        node.hub.mesh().liveness().set_at_cpu_limit(is_at_cpu_limit);
+        let cpu_limit = gauge.cpu_limit(now);
+        node.group.set_at_cpu_limit(cpu_limit != CpuLimit::Below);
+        node.hub.mesh().liveness().set_cpu_limit(cpu_limit);
         let pressure = gauge.pressure(sessions);
         for cause in Cause::ALL {
             let metric = node

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::table::{
-    Finding, HealthFault, IndirectPing, Liveness, LivenessTable, has_turn,
+    Finding, GraceRequest, HealthFault, IndirectPing, Liveness, LivenessTable, has_turn,
 };
-use flotilla_control::pressure::{Cause, Pressure};
+use flotilla_control::pressure::{Cause, CpuLimit, Pressure};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Lane, wall};
@@ -77,9 +77,9 @@ impl SharedLiveness {
         table.own_pressure = pressure;
     }
 
-    /// Sets [`LivenessTable::is_at_cpu_limit`].
-    pub fn set_at_cpu_limit(&self, is_at_limit: bool) {
-        lock(&self.table).is_at_cpu_limit = is_at_limit;
+    /// Sets [`LivenessTable::cpu_limit`].
+    pub fn set_cpu_limit(&self, limit: CpuLimit) {
+        lock(&self.table).cpu_limit = limit;
     }
 
     /// Records a tick of a timer with period `expected`. A late tick means that this process
@@ -237,11 +237,9 @@ impl Responder {
         let mut table = lock(&liveness.table);
         let now = Instant::now();
         table.record_ping(node, boot, now);
-        let grace = if request.is_idle {
-            table.grant_grace(node, boot, now)
-        } else {
-            None
-        };
+        let wanted = (request.is_throttled.then_some(GraceRequest::Throttled))
+            .or(request.is_idle.then_some(GraceRequest::Idle));
+        let grace = wanted.and_then(|wanted| table.grant_grace(node, boot, wanted, now));
         Some(PingReply {
             token: request.token,
             node: own.node.0,
@@ -330,6 +328,7 @@ impl PingTask {
             has_turn: false,
             confirms: None,
             is_idle: false,
+            is_throttled: false,
         }
     }
 
@@ -368,9 +367,11 @@ impl PingTask {
         }
         let has_turn = has_turn(self.own.node, self.node, interval, wall());
         let may_skip = |peer: &Liveness| peer.may_skip_ping(interval, now);
+        let wanted = table.wants_grace(interval);
         (has_turn || !table.of(self.node).is_some_and(may_skip)).then(|| PingRequest {
             has_turn,
-            is_idle: table.wants_grace(interval),
+            is_idle: wanted == Some(GraceRequest::Idle),
+            is_throttled: wanted == Some(GraceRequest::Throttled),
             ..self.ping(started)
         })
     }

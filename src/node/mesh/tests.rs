@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::liveness::table::{HealthFault, IDLE_GRACE};
+use flotilla_control::liveness::table::{GRACE, HealthFault};
 use flotilla_model::State;
 use flotilla_raft::Lane;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -524,7 +524,7 @@ async fn liveness_pings_pause_while_no_node_has_participants() {
     sides[1].mesh.liveness().set_idle(false);
     let busy = Instant::now();
     eventually("the other node stops requesting grace periods", || {
-        peer().last() > busy + IDLE_GRACE * 2 && peer().silent_from() == peer().last()
+        peer().last() > busy + GRACE * 2 && peer().silent_from() == peer().last()
     })
     .await;
     assert!(!in_grace(), "a busy node grants no grace period");
