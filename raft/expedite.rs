@@ -23,31 +23,42 @@ pub(crate) async fn run(core: &Core) {
     let mut leaders = core.raft.server_metrics();
     loop {
         core.expedite.notified().await;
+        let leader = core.leader();
+        // These metrics also change with every heartbeat.
+        let is_replaced = async {
+            while leaders.changed().await.is_ok() {
+                if core.leader() != leader {
+                    return true;
+                }
+            }
+            false
+        };
         let renew = async {
-            if let Err(status) = ask(core).await {
+            if let Err(status) = ask(core, &leader).await {
                 tracing::debug!(%status, "the leader does not expedite changes");
             }
             sleep(EXPEDITE_FOR / 2).await;
         };
         tokio::select! {
             biased;
-            changed = leaders.changed() => match changed {
-                Ok(()) => core.expedite.notify_one(),
-                Err(_) => return,
+            is_replaced = is_replaced => if is_replaced {
+                core.expedite.notify_one();
+            } else {
+                return;
             },
             () = renew => {}
         }
     }
 }
 
-async fn ask(core: &Core) -> Result<(), Status> {
-    let Leader::Other(leader, member) = core.leader() else {
+async fn ask(core: &Core, leader: &Leader) -> Result<(), Status> {
+    let Leader::Other(leader, member) = leader else {
         return Ok(());
     };
     let mut client = core.network.client(&member.address, Lane::Consensus)?;
     let request = core
         .local
-        .request(leader, &member, proto::ExpediteRequest {});
+        .request(*leader, member, proto::ExpediteRequest {});
     with_timeout(core.config.call_timeout, client.expedite(request))
         .await
         .map(drop)

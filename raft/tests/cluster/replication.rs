@@ -309,6 +309,19 @@ async fn learner_gets_entries_late_unless_it_reads() {
         .iter()
         .find(|(id, _)| !voters(leader).contains(id))
         .expect("one learner");
+    // One request must end by itself, although heartbeats keep changing the learner's metrics.
+    learner.group.expedite();
+    let mut delayed = 0;
+    for round in 0.. {
+        assert!(round < 100, "the learner stays expedited");
+        let prefix = format!("early{round}-");
+        create_rooms(leader, &prefix, 3).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        delayed += usize::from(!has_room(&learner.group.state(), &format!("{prefix}2")));
+        if delayed == 3 {
+            break;
+        }
+    }
     let mut missed = 0;
     for round in 0..20 {
         let prefix = format!("{round}-");
