@@ -60,8 +60,6 @@ pub(crate) struct Core {
     pub(crate) generation: Generation,
     /// Set by each append, and cleared by [`Group::mismatch`].
     pub(crate) has_heard_leader: AtomicBool,
-    /// See [`Group::set_at_cpu_limit`].
-    pub(crate) is_at_cpu_limit: AtomicBool,
     pub(crate) network: Network,
     pub(crate) raft: Raft,
     storage: Storage,
@@ -152,6 +150,7 @@ impl Group {
             timeouts: Arc::new(config.timeouts()),
             addresses: Addresses::default(),
             demand: Arc::default(),
+            is_at_cpu_limit: Arc::default(),
         };
         let history = Arc::new(History::new());
         let pending = Arc::new(Pending::default());
@@ -192,7 +191,6 @@ impl Group {
             started_at: config.clock.now(),
             generation: Generation::load(&storage)?,
             has_heard_leader: AtomicBool::new(false),
-            is_at_cpu_limit: AtomicBool::new(false),
             config,
             local,
             network,
@@ -578,7 +576,7 @@ impl Group {
     /// log entry, or [`Group::shutdown`].
     pub async fn stopped(&self) -> String {
         // The server metrics channel closes when openraft exits. Unlike the full metrics channel,
-        // it does not wake this task on every message.
+        // it wakes this task only on a follower's contact with its leader.
         let mut roles = self.core.raft.server_metrics();
         while roles.changed().await.is_ok() {}
         match self.core.metrics().running_state {

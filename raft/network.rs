@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ const SNAPSHOT_CHUNK: usize = 256 << 10;
 pub(crate) const MESSAGE_MAX: usize = 32 << 20;
 /// Initial and maximum retry delay for an unreachable peer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// The maximum delay at the CPU limit. A refused connection costs as much as several heartbeats.
+const BACKOFF_AT_CPU_LIMIT: Duration = Duration::from_secs(1);
 
 /// A peer that has been unreachable this long gets heartbeats only after the longest [`BACKOFF`].
 /// Each would open a connection, while the survivors need their CPU time for a takeover.
@@ -82,6 +85,8 @@ pub(crate) struct Network {
     pub(crate) timeouts: Arc<Timeouts>,
     pub(crate) addresses: Addresses,
     pub(crate) demand: Arc<Demand>,
+    /// See [`crate::Group::set_at_cpu_limit`].
+    pub(crate) is_at_cpu_limit: Arc<AtomicBool>,
 }
 
 /// The current address of each member, updated by the membership watcher. RPCs look addresses up
@@ -163,9 +168,9 @@ impl Outage {
         self.0 = is_unreachable.then(|| (self.0.map_or(now, |(first, _)| first), now));
     }
 
-    fn allows_attempt(&self, now: Instant) -> bool {
+    fn allows_attempt(&self, now: Instant, backoff: Duration) -> bool {
         self.0
-            .is_none_or(|(first, newest)| newest < first + DOWN_AFTER || now >= newest + BACKOFF.1)
+            .is_none_or(|(first, newest)| newest < first + DOWN_AFTER || now >= newest + backoff)
     }
 }
 
@@ -192,6 +197,14 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Network {
+    fn longest_backoff(&self) -> Duration {
+        if self.is_at_cpu_limit.load(Ordering::Relaxed) {
+            BACKOFF_AT_CPU_LIMIT
+        } else {
+            BACKOFF.1
+        }
+    }
+
     fn connection(&self, target: NodeId, member: &Member, purpose: Purpose) -> Connection {
         Connection {
             network: self.clone(),
@@ -511,7 +524,10 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> RpcResult<AppendResult> {
         // openraft proposes one heartbeat interval, but accepts a later response. Without it, no read is confirmed.
         let deadline = self.network.timeouts.heartbeat;
-        if !self.outage.allows_attempt(Instant::now()) {
+        if !self
+            .outage
+            .allows_attempt(Instant::now(), self.network.longest_backoff())
+        {
             return Err(Unreachable::from_string("the peer is down").into());
         }
         let call = async { self.heartbeat(request).await.map(Response::new) };
@@ -624,9 +640,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let (first, longest) = BACKOFF;
+        let network = self.network.clone();
         Some(Backoff::new((0..).map(move |try_number: u32| {
-            first.saturating_mul(1 << try_number.min(10)).min(longest)
+            (BACKOFF.0.saturating_mul(1 << try_number.min(10))).min(network.longest_backoff())
         })))
     }
 }
@@ -653,7 +669,7 @@ fn chunks(vote: Vote, snapshot: Snapshot) -> impl Iterator<Item = proto::Snapsho
 mod tests {
     use std::io;
     use std::path::Path;
-    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::atomic::AtomicU32;
 
     use flotilla_storage::{Identity, Storage};
     use futures_util::FutureExt;
@@ -671,7 +687,7 @@ mod tests {
         let mut attempts = Vec::new();
         for ms in (0..=2_100).step_by(100) {
             let now = start + Duration::from_millis(ms);
-            if outage.allows_attempt(now) {
+            if outage.allows_attempt(now, BACKOFF.1) {
                 outage.record(now, ms < 1_700);
                 attempts.push(ms);
             }
@@ -713,6 +729,7 @@ mod tests {
             timeouts: Arc::new(GroupConfig::new(NodeId(1), "n1:1", folder).timeouts()),
             addresses: Addresses::default(),
             demand: Arc::default(),
+            is_at_cpu_limit: Arc::default(),
         };
         let member = Member {
             address: "n2:1".to_owned(),

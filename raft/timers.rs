@@ -70,9 +70,9 @@ impl Interval {
 
 impl Group {
     /// Tells a leader whether its process is at its CPU limit. It then keeps the longer heartbeat interval,
-    /// because more heartbeats would only make the acknowledgements later.
+    /// because more heartbeats would only make the acknowledgements later. It also retries a dead member less often.
     pub fn set_at_cpu_limit(&self, is_at_limit: bool) {
-        (self.core.is_at_cpu_limit).store(is_at_limit, Ordering::Relaxed);
+        (self.core.network.is_at_cpu_limit).store(is_at_limit, Ordering::Relaxed);
     }
 }
 
@@ -103,7 +103,7 @@ pub(crate) async fn run(core: &Core) {
         };
         let mut period = None;
         if leads {
-            period = Some(if core.is_at_cpu_limit.load(Ordering::Relaxed) {
+            period = Some(if core.network.is_at_cpu_limit.load(Ordering::Relaxed) {
                 interval.steady
             } else {
                 interval.next(Instant::now(), &silences(core))
