@@ -24,6 +24,9 @@ const SETTLE: Duration = Duration::from_secs(600);
 /// At most one of this many rooms is on its way for load, so that the pressures can follow.
 const ROOMS_PER_MOVE: usize = 16;
 
+/// Paused rooms are silent meanwhile. They wait this many times less, and move this many times faster.
+const PAUSED_SPEEDUP: u32 = 3;
+
 /// A participant selected to move to another node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SelectedParticipant {
@@ -40,7 +43,7 @@ pub struct SelectedParticipant {
 pub enum Reason {
     /// A media thread is overloaded.
     Load,
-    /// They are paused. Even a full node serves them better.
+    /// The first of them are paused. Even a full node serves them better.
     Pause,
     /// The node is sick.
     Sickness,
@@ -204,14 +207,17 @@ impl Plan {
             (state.rooms_at(self.node)).filter(|room| self.is_leaving(now, &room.name));
         // An idle node can take half of a node's rooms at once, from all its peers together.
         let is_idle = |peer| pressure_of(peer).is_some_and(|pressure| pressure.percent < SPARE / 2);
-        let rooms_per_move = if targets(state, self.node, reason, pressure_of).any(is_idle) {
-            ROOMS_PER_MOVE.min(2 * state.nodes.len().saturating_sub(1))
-        } else {
-            ROOMS_PER_MOVE
+        let speedup = match reason {
+            Reason::Pause => PAUSED_SPEEDUP,
+            _ => 1,
         };
+        let mut rooms_per_move = ROOMS_PER_MOVE / speedup as usize;
+        if targets(state, self.node, reason, pressure_of).any(is_idle) {
+            rooms_per_move = rooms_per_move.min(2 * state.nodes.len().saturating_sub(1));
+        }
         let (after, per_second, mut rooms_left) = match reason {
             Reason::Load | Reason::Pause => (
-                self.pace.after,
+                self.pace.after / speedup,
                 self.pace.per_second,
                 (1 + state.rooms_at(self.node).count() / rooms_per_move.max(1))
                     .saturating_sub(on_their_way.count()),
@@ -294,7 +300,7 @@ mod tests {
             (Reason::Load, Some((54, Cause::Media)), &[3, 3][..]),
             (Reason::Load, Some((55, Cause::Media)), &[]),
             (Reason::Load, None, &[]),
-            (Reason::Pause, Some((70, Cause::CpuLimit)), &[3, 3]),
+            (Reason::Pause, Some((70, Cause::CpuLimit)), &[1, 1]),
             (Reason::Pause, Some((80, Cause::Media)), &[]),
             (Reason::Pause, Some((70, Cause::Memory)), &[]),
             (Reason::Sickness, Some((80, Cause::Media)), &[1, 1, 1]),
@@ -316,19 +322,20 @@ mod tests {
     }
 
     #[test]
-    fn more_rooms_are_on_their_way_to_an_idle_node() {
+    fn more_rooms_are_on_their_way_to_an_idle_node_or_while_they_are_paused() {
         let mut world = World::new();
         world.apply(Command::PutNode(fixture::node(3)));
         for number in 1..16 {
             world.apply(fixture::join(&format!("s{number}"), "a", 1));
         }
-        for (percent, expected) in [(SPARE - 1, 2), (0, 5)] {
+        for (reason, percent, expected) in [
+            (Reason::Load, SPARE - 1, 2),
+            (Reason::Load, 0, 5),
+            (Reason::Pause, SPARE, 4),
+        ] {
             let peer = Some(Pressure::new(percent, Cause::Media));
             let mut plan = Plan::new(NodeId(1), PACE);
-            assert_eq!(
-                moves(&mut plan, &world.state, Reason::Load, peer).len(),
-                expected
-            );
+            assert_eq!(moves(&mut plan, &world.state, reason, peer).len(), expected);
         }
     }
 

@@ -31,8 +31,8 @@ const CONTACT_TIMEOUT: Duration = Duration::from_millis(150);
 const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait of a resume for its turn. Native SDKs give up after 5 s, and then join again.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for the JavaScript SDK. It gives up after 15 s.
-const TURN_TIMEOUT_JS: Duration = Duration::from_secs(14);
+/// The same for the JavaScript SDK. It gives up after 15 s, and a throttled node needs seconds for the resume itself.
+const TURN_TIMEOUT_JS: Duration = Duration::from_secs(10);
 
 pub(super) async fn place(
     State(shared): State<Arc<Shared>>,

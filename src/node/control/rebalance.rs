@@ -34,10 +34,18 @@ pub async fn watch(node: Arc<Sessions>, drain_others: impl Fn()) {
         let own = pressure_of(id).unwrap_or_default();
         // Such a node still serves clients on TCP, and reaches the other nodes.
         let lacks_udp = own.cause == Cause::UdpPort;
-        let (reason, rooms) = if !own.is_sick() && node.has_spare_peer() {
-            (Reason::Load, of_shards(|report| &report.rooms_to_move))
-        } else if !own.is_sick() {
-            (Reason::Pause, of_shards(|report| &report.paused_rooms))
+        let (reason, rooms) = if !own.is_sick() {
+            let paused = of_shards(|report| &report.paused_rooms);
+            let reason = if paused.is_empty() {
+                Reason::Load
+            } else {
+                Reason::Pause
+            };
+            if node.has_spare_peer() {
+                (reason, of_shards(|report| &report.rooms_to_move))
+            } else {
+                (reason, paused)
+            }
         } else if lacks_udp {
             (Reason::Sickness, of_shards(|report| &report.silent_rooms))
         } else {
