@@ -31,7 +31,10 @@ pub fn view<'a>(
 }
 
 /// Builds a liveness table in which `nodes` last responded at `start`.
-pub fn table_with_replies_at(start: Instant, nodes: [NodeId; 2]) -> LivenessTable {
+pub fn table_with_replies_at(
+    start: Instant,
+    nodes: impl IntoIterator<Item = NodeId>,
+) -> LivenessTable {
     let mut liveness = LivenessTable::default();
     for node in nodes {
         liveness.insert(node, start);

@@ -385,7 +385,7 @@ impl World {
         } else {
             CpuLimit::Below
         };
-        let grace = process.liveness.wants_grace(FAILURE_TIMEOUT / 5);
+        let grace = process.liveness.wants_grace(FAILURE_TIMEOUT / 5, now);
         let boot = process.boot;
         let mut sends = Vec::new();
         for (other, stream) in &mut process.ping_streams {

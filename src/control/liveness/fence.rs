@@ -190,7 +190,7 @@ impl Guard {
         holds
     }
 
-    /// Returns when this node last had contact with a majority of voters. Returns `Contact::None`
+    /// Returns when this node last had contact with a majority of voters. Returns an earlier time
     /// if the Raft leader has been unreachable for too long.
     fn contact(&mut self, view: &View<'_>) -> Contact {
         let node = self.config.node;
@@ -199,9 +199,10 @@ impl Guard {
         let is_dead = |id: NodeId| liveness.get(&id).is_some_and(|peer| peer.is_gone(now));
         let voters = view.voters.iter();
         let gone: BTreeSet<NodeId> = voters.filter(|id| is_dead(**id)).copied().collect();
+        // A grace period extends no lease in advance, so a process that was frozen in it finds its lease expired.
         let contacts: BTreeMap<NodeId, Instant> = liveness
             .iter()
-            .filter_map(|(id, peer)| Some((*id, peer.contact()?)))
+            .filter_map(|(id, peer)| Some((*id, peer.contact()?.min(now))))
             .collect();
         let found = contact(node, view.voters, &gone, &contacts, now);
         let led = match view.leader {
@@ -225,9 +226,14 @@ impl Guard {
         self.leader_contact_at = self
             .leader_contact_at
             .max(led.unwrap_or(self.leader_contact_at));
-        let is_led = found == Contact::Alone
-            || now.saturating_duration_since(self.leader_contact_at) < self.self_fence_timeout();
-        if is_led { found } else { Contact::None }
+        // The lease lasts one term beyond the contact, and must end before the leader gives up on this node.
+        let slack = self
+            .self_fence_timeout()
+            .saturating_sub(self.renewer.term());
+        match found {
+            Contact::Since(since) => Contact::Since(since.min(self.leader_contact_at + slack)),
+            Contact::Alone | Contact::None => found,
+        }
     }
 
     /// Returns `lost_after` minus a 10% margin, so that this node stops serving before the leader

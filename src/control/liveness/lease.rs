@@ -176,6 +176,12 @@ impl LeaseRenewer {
         &self.lease
     }
 
+    /// Returns how long the lease lasts after a contact.
+    #[must_use]
+    pub const fn term(&self) -> Duration {
+        self.term
+    }
+
     /// Renews the lease or detects its expiry. Call it every few tens of milliseconds.
     pub fn tick(&mut self, now: Instant, contact: Contact) -> Step {
         let until = self.until(now, contact);

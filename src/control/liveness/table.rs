@@ -63,6 +63,9 @@ const REFUSAL_AGE: Duration = Duration::from_secs(1);
 /// at most this long.
 pub const GRACE: Duration = Duration::from_millis(1100);
 
+/// How long a broken ping stream announces a takeover. The log names a crashed node well within that time.
+const TAKEOVER_NOTICE: Duration = Duration::from_secs(5);
+
 /// Why a node asks for a grace period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum GraceRequest {
@@ -327,17 +330,18 @@ impl LivenessTable {
     /// Returns why this node asks the others for permission to skip pings, if it does.
     /// With a long ping `interval`, there is nothing to skip.
     #[must_use]
-    pub fn wants_grace(&self, interval: Duration) -> Option<GraceRequest> {
-        (self.is_throttled().then_some(GraceRequest::Throttled))
+    pub fn wants_grace(&self, interval: Duration, now: Instant) -> Option<GraceRequest> {
+        (self.is_throttled(now).then_some(GraceRequest::Throttled))
             .or(self.is_idle.then_some(GraceRequest::Idle))
             .filter(|_| interval < GRACE / 2)
     }
 
     /// Whether this node takes over calls at its CPU limit. A crashed node's clients resume before the log names it.
-    fn is_throttled(&self) -> bool {
+    fn is_throttled(&self, now: Instant) -> bool {
+        let has_crashed = |peer: &Liveness| peer.broke.is_some_and(|at| now < at + TAKEOVER_NOTICE);
         match self.cpu_limit {
             CpuLimit::Below => false,
-            CpuLimit::Reached => self.peers.values().any(|peer| peer.broke.is_some()),
+            CpuLimit::Reached => self.peers.values().any(has_crashed),
             CpuLimit::Takeover => true,
         }
     }
@@ -385,13 +389,13 @@ impl LivenessTable {
     /// `length`, to allow for clock drift. An unhealthy node is still pinged, because only a ping
     /// reply reports its recovery.
     pub fn begin_grace(&mut self, node: NodeId, sent: Instant, length: Duration) {
-        let is_throttled = self.is_throttled();
+        let is_throttled = self.is_throttled(sent);
         if let Some(peer) = self.peers.get_mut(&node)
             && peer.answered == Some(sent)
             && peer.health_fault.is_none()
         {
             peer.grace_until = Some(sent + length.min(GRACE) * 9 / 10);
-            // The kernel may stop a throttled node before its timer records the skipped pings.
+            // A throttled node's timer is too late to record each skipped ping.
             if is_throttled {
                 peer.skipped_at = peer.skipped_at.max(peer.grace_until);
             }
@@ -403,7 +407,7 @@ impl LivenessTable {
     ///
     /// A throttled node pings after a third of the period, so that the reply may take the rest.
     pub fn use_grace(&mut self, node: NodeId, now: Instant) -> bool {
-        let is_throttled = self.is_throttled();
+        let is_throttled = self.is_throttled(now);
         let holds = |peer: &&mut Liveness| peer.grace_until.is_some_and(|until| now < until);
         match self.peers.get_mut(&node).filter(holds) {
             Some(peer) if is_throttled => {
@@ -719,20 +723,22 @@ mod tests {
     #[test]
     fn node_at_its_cpu_limit_asks_for_grace_only_during_a_takeover() {
         let start = Instant::now();
-        for (limit, has_crashed_peer, asks) in [
-            (CpuLimit::Below, true, false),
-            (CpuLimit::Reached, false, false),
-            (CpuLimit::Reached, true, true),
-            (CpuLimit::Takeover, false, true),
+        for (limit, crashed_ago, asks) in [
+            (CpuLimit::Below, Some(INTERVAL), false),
+            (CpuLimit::Reached, None, false),
+            (CpuLimit::Reached, Some(INTERVAL), true),
+            (CpuLimit::Reached, Some(TAKEOVER_NOTICE), false),
+            (CpuLimit::Takeover, None, true),
         ] {
             let mut table = in_grace_period(start);
             table.set_idle(false);
             table.cpu_limit = limit;
-            if has_crashed_peer {
+            if crashed_ago.is_some() {
                 table.record_broken_stream(NodeId(2), start);
             }
             let expected = asks.then_some(GraceRequest::Throttled);
-            assert_eq!(table.wants_grace(INTERVAL), expected, "{limit:?}");
+            let now = start + crashed_ago.unwrap_or_default();
+            assert_eq!(table.wants_grace(INTERVAL, now), expected, "{limit:?}");
         }
     }
 
@@ -777,8 +783,8 @@ mod tests {
         let start = Instant::now();
         let node = NodeId(2);
         let mut table = in_grace_period(start);
-        assert_eq!(table.wants_grace(INTERVAL), Some(GraceRequest::Idle));
-        assert_eq!(table.wants_grace(INTERVAL * 10), None);
+        assert_eq!(table.wants_grace(INTERVAL, start), Some(GraceRequest::Idle));
+        assert_eq!(table.wants_grace(INTERVAL * 10, start), None);
         let next = start + GRACE;
         table.record_reply(node, BootId(7), next, HealthFault::Disk, next);
         table.begin_grace(node, next, GRACE);

@@ -12,7 +12,7 @@ use flotilla_model::participant::Participant;
 use super::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
 
 /// Timeout for a takeover claim sent to a node of this region. If the previous home does not
-/// respond, its lease expires within this time.
+/// respond, its lease usually expires within this time. No nonce depends on that.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
 /// Timeout for a takeover claim sent to a node of another region. The node's RTT is added.
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);

@@ -367,7 +367,7 @@ impl PingTask {
         }
         let has_turn = has_turn(self.own.node, self.node, interval, wall());
         let may_skip = |peer: &Liveness| peer.may_skip_ping(interval, now);
-        let wanted = table.wants_grace(interval);
+        let wanted = table.wants_grace(interval, now);
         (has_turn || !table.of(self.node).is_some_and(may_skip)).then(|| PingRequest {
             has_turn,
             is_idle: wanted == Some(GraceRequest::Idle),

@@ -4,7 +4,8 @@ use flotilla_model::command::Command;
 
 use super::*;
 use crate::fixture::{World, table_with_replies_at, view};
-use crate::liveness::table::LivenessTable;
+use crate::liveness::table::{GRACE, LivenessTable};
+use crate::pressure::CpuLimit;
 
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOST_AFTER: Duration = Duration::from_secs(10);
@@ -52,6 +53,36 @@ fn lease_stays_valid_when_the_leader_is_reachable_only_by_a_detour() {
     assert!(matches!(tick(LOST_AFTER, None), Action::Expired(_)));
     let late = Some(LOST_AFTER - FAILURE_TIMEOUT);
     assert!(matches!(tick(LOST_AFTER, late), Action::Expired(_)));
+}
+
+#[test]
+fn lease_ends_before_the_leader_gives_up_and_within_a_freeze_despite_grace_periods() {
+    for lost_after in [LOST_AFTER, FAILURE_TIMEOUT * 4] {
+        let start = Instant::now();
+        let voters = BTreeSet::from([1, 2, 3, 4, 5].map(NodeId));
+        let mut liveness = table_with_replies_at(start, [1, 3, 4, 5].map(NodeId));
+        liveness.cpu_limit = CpuLimit::Takeover;
+        let world = World::new();
+        let lease = Lease::new(start);
+        let config = GuardConfig {
+            lost_after,
+            ..config()
+        };
+        let mut guard = Guard::new(config, lease.clone(), start);
+        assert!(guard.finish_recovery(&view(start, &liveness, &voters, &world.state)));
+        // Only the leader, node 1, stops answering.
+        let mut at = start;
+        while lease.holds(at) {
+            for node in [3, 4, 5].map(NodeId) {
+                liveness.record_reply(node, BootId(1), at, HealthFault::None, at);
+                liveness.begin_grace(node, at, GRACE);
+            }
+            guard.tick(&view(at, &liveness, &voters, &world.state));
+            assert!(!lease.holds(at + FAILURE_TIMEOUT), "a freeze would end it");
+            at += FAILURE_TIMEOUT / 5;
+        }
+        assert_eq!(at - start, lost_after * 9 / 10);
+    }
 }
 
 /// An isolated node asks its clients to resume elsewhere at most twice per lease expiry.
