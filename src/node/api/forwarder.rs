@@ -52,8 +52,8 @@ pub(super) struct ExtraTime {
     pub(super) wait: Duration,
 }
 
-/// Marks a request that another node has passed on. It is passed on again only from another region to the
-/// room's node in this one.
+/// Marks a request that another node has passed on. It is passed on again only from another region or
+/// a sick node, to the room's node in this region.
 #[derive(Clone, Copy)]
 pub(super) struct Forwarded;
 

@@ -19,9 +19,10 @@ class Call:
         self.participants = []
         self.sids = {}
 
-    async def begin(self, count):
+    async def begin(self, count, url=None):
+        """With a `url`, the clients bypass the load balancer."""
         await self.balancer.start()
-        self.participants = [Client(self.balancer.url, self.room, f"p{number}") for number in range(count)]
+        self.participants = [Client(url or self.balancer.url, self.room, f"p{number}") for number in range(count)]
         for participant in self.participants:
             await participant.connect()
         self.sids = {participant.identity: participant.room.local_participant.sid for participant in self.participants}

@@ -14,9 +14,9 @@ from test_moves import Call
 
 
 @contextlib.contextmanager
-def with_small_disk(nodes):
+def with_small_disk(nodes, settings=None):
     """Runs a cluster whose first node has its own disk. Yields it, and a function that fills or frees that disk."""
-    cluster = Cluster(nodes)
+    cluster = Cluster(nodes, settings)
     disk = cluster.node(1).folder / "data"
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=128m,mode=700", "tmpfs", disk], check=True)
@@ -100,4 +100,30 @@ def test_node_with_a_full_disk_moves_its_call_and_its_leadership():
         set_full(False)
 
     with with_small_disk(3) as running:
+        asyncio.run(scenario(*running))
+
+
+def test_resume_through_a_node_with_a_full_disk_does_not_move_the_call_again():
+    """That node cannot learn of the move. The call fills its new node, so the third node looks better."""
+
+    async def scenario(cluster, set_full):
+        call = Call(cluster, cluster.room_on(1, "sick"), [cluster.node(1).port])
+        await call.begin(2, cluster.url(1))
+        set_full(True)
+        await use_up_journal(cluster, 2, call.room)
+
+        def resumes():
+            return min(len(one.named("reconnected")) for one in call.participants)
+
+        await until(lambda: resumes() >= 1, 20, "the call has moved")
+        homes = call.homes(2)
+        assert 1 not in homes.values()
+        await until(lambda: resumes() >= 2, 20, "the node sends its forwarded clients away")
+        assert call.homes(2) == homes
+        await call.wait_for_audio("audio continues")
+        call.assert_undisturbed()
+        await call.end()
+        set_full(False)
+
+    with with_small_disk(3, {"limit": {"num_participants": 2}}) as running:
         asyncio.run(scenario(*running))
