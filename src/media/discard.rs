@@ -31,7 +31,7 @@ pub enum Discard {
     UnknownPayloadType,
     /// The RTP packet is a duplicate of a packet already received.
     Duplicate,
-    /// The packet is older than its stream's receive window.
+    /// The packet is older than its stream's receive window, or an SDP answer belongs to a replaced offer.
     TooOld,
     /// The packet exceeds a size limit, such as the slot size of the packet ring buffer.
     TooLarge,

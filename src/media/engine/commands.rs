@@ -12,7 +12,7 @@ use crate::backlog::Share;
 use crate::command::{Channel, Command, PeerId, PeerRole, Settings};
 use crate::discard::Discard;
 use crate::event::Event;
-use crate::peer::negotiation::Formats;
+use crate::peer::negotiation::{Formats, NegotiationError};
 use crate::peer::sctp::SendError;
 use crate::peer::sdp::Parsed;
 
@@ -262,6 +262,11 @@ impl Engine {
         };
         let text = sdp.take_text();
         let outcome = peer.negotiation.handle_answer(now, number, sdp);
+        // An ICE restart replaces an offer whose answer may be on its way. The client answers the new one too.
+        if number != 0 && matches!(outcome, Err(NegotiationError::NotOutstanding(_))) {
+            self.discards.add(Discard::TooOld);
+            return;
+        }
         let outcome = outcome
             .map_err(|refusal| refusal.to_string())
             .and_then(|()| {

@@ -651,6 +651,31 @@ fn invalid_sdp_offer_is_refused_with_a_reason() {
 }
 
 #[test]
+fn late_answer_to_an_offer_that_an_ice_restart_has_replaced_is_discarded() {
+    let mut world = World::new(1);
+    let bob = world.client(0, PeerRole::Subscriber);
+    world.run(Duration::from_millis(20));
+    let first = world.events.iter().find_map(|(_, event)| match event {
+        Event::Offer { id, .. } => Some(*id),
+        _ => None,
+    });
+    world.command(0, Command::RestartIce { peer: peer(bob) });
+    let late = Command::Answer {
+        peer: peer(bob),
+        id: first.expect("an offer"),
+        sdp: Box::new(captures::JS_V0_ANSWER.into()),
+    };
+    world.command(0, late);
+    world.answer(bob);
+    world.run(CONNECT_TIME);
+    let refused = |event: &Event| matches!(event, Event::DescriptionRefused { .. });
+    assert_eq!(world.count_events(refused), 0);
+    let stats = world.engines[0].stats(world.now);
+    assert_eq!(stats.discards.get(Discard::TooOld), 1);
+    assert_eq!(stats.peers_connected, 1);
+}
+
+#[test]
 fn client_stays_connected_despite_garbage_datagrams_and_engine_commands_with_unknown_ids() {
     let mut world = World::new(1);
     let alice = publisher(&mut world, 0);
