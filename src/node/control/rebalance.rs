@@ -80,7 +80,7 @@ pub async fn watch(node: Arc<Sessions>, drain_others: impl Fn()) {
             let group = node.group.clone();
             transfer.spawn(async move {
                 let outcome = group.transfer_leader(successor).await;
-                info!(%successor, ?outcome, "this sick node has handed over its leadership");
+                info!(%successor, ?outcome, "this sick node has asked another node to lead");
             });
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotilla_control::backup_region;
 use flotilla_control::pressure::{MAX, Pressure};
-use flotilla_model::cluster::NodeState;
+use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::encoding::state_hash;
 use flotilla_model::id::{Identity, NodeId, Region, RoomName};
 use flotilla_model::room::Room;
@@ -49,6 +49,11 @@ impl AdminService {
             let id = member.node;
             match state.nodes.get(&id).map(|node| node.state) {
                 None => Some(format!("node {id} has not finished its start")),
+                Some(NodeState::Lost {
+                    cause: LossCause::Stalled,
+                }) => Some(format!(
+                    "node {id} is lost: repair its disk, or run `flotilla cluster remove {id}`"
+                )),
                 Some(NodeState::Lost { .. }) => Some(format!(
                     "node {id} is lost: start it again, or run `flotilla cluster remove {id}`"
                 )),
