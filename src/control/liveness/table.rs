@@ -331,9 +331,13 @@ impl LivenessTable {
     /// With a long ping `interval`, there is nothing to skip.
     #[must_use]
     pub fn wants_grace(&self, interval: Duration, now: Instant) -> Option<GraceRequest> {
-        (self.is_throttled(now).then_some(GraceRequest::Throttled))
-            .or(self.is_idle.then_some(GraceRequest::Idle))
-            .filter(|_| interval < GRACE / 2)
+        if interval >= GRACE / 2 {
+            None
+        } else if self.is_throttled(now) {
+            Some(GraceRequest::Throttled)
+        } else {
+            self.is_idle.then_some(GraceRequest::Idle)
+        }
     }
 
     /// Whether this node takes over calls at its CPU limit. A crashed node's clients resume before the log names it.
@@ -745,7 +749,8 @@ mod tests {
     #[test]
     fn throttled_node_has_contact_while_its_peer_counts_no_silence_and_renews_that_early() {
         let start = Instant::now();
-        let (node, boot) = (NodeId(2), BootId(7));
+        let node = NodeId(2);
+        let boot = BootId(7);
         let at = |ms| start + Duration::from_millis(ms);
         let mut table = in_grace_period(start);
         table.set_idle(false);

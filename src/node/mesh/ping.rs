@@ -237,8 +237,11 @@ impl Responder {
         let mut table = lock(&liveness.table);
         let now = Instant::now();
         table.record_ping(node, boot, now);
-        let wanted = (request.is_throttled.then_some(GraceRequest::Throttled))
-            .or(request.is_idle.then_some(GraceRequest::Idle));
+        let wanted = if request.is_throttled {
+            Some(GraceRequest::Throttled)
+        } else {
+            request.is_idle.then_some(GraceRequest::Idle)
+        };
         let grace = wanted.and_then(|wanted| table.grant_grace(node, boot, wanted, now));
         Some(PingReply {
             token: request.token,
