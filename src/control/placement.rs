@@ -211,6 +211,19 @@ pub fn candidates(
     ids.take(CANDIDATES_MAX).collect()
 }
 
+/// Whether `node` should pass on a resume that it got from `forwarder`. `home` is the healthy node that serves the client.
+///
+/// A sick forwarder's copy of the log may be too old to name that home. The room would then move a second time.
+pub fn is_misdirected(
+    node: NodeId,
+    forwarder: NodeId,
+    home: Option<NodeId>,
+    pressure_of: impl Fn(NodeId) -> Option<Pressure>,
+) -> bool {
+    let is_sick = |node| pressure_of(node).is_some_and(Pressure::drains_all);
+    is_sick(forwarder) && !is_sick(node) && home.is_some_and(|home| home != node)
+}
+
 #[cfg(test)]
 mod tests {
     use flotilla_model::cluster::LossCause;
@@ -349,6 +362,25 @@ mod tests {
                 candidates(&state, arrival, up_to, pressure_of)[0],
                 NodeId(expected)
             );
+        }
+    }
+
+    #[test]
+    fn resume_takes_a_second_hop_only_from_a_sick_node_to_a_healthy_home() {
+        // Node 1 has passed the resume to node 2.
+        for (sick, home, expected) in [
+            (&[1][..], Some(3), true),
+            (&[1], Some(2), false),
+            (&[1], None, false),
+            (&[], Some(3), false),
+            (&[1, 2], Some(3), false),
+        ] {
+            let pressure_of = |node: NodeId| {
+                let percent = if sick.contains(&node.0) { 100 } else { 0 };
+                Some(Pressure::new(percent, Cause::Disk))
+            };
+            let passes_on = is_misdirected(NodeId(2), NodeId(1), home.map(NodeId), pressure_of);
+            assert_eq!(passes_on, expected, "{sick:?}, {home:?}");
         }
     }
 

@@ -11,9 +11,10 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
-use flotilla_control::placement::{Arrival, Demand, Full, Occupancy, Stage, candidates, fullness};
-use flotilla_control::pressure::Pressure;
-use flotilla_model::id::{Identity, NodeId, RoomName};
+use flotilla_control::placement::{
+    Arrival, Demand, Full, Occupancy, Stage, candidates, fullness, is_misdirected,
+};
+use flotilla_model::id::{Identity, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
 use flotilla_signal::quirks::waits_long_for_resume;
 use tracing::{debug, info};
@@ -164,8 +165,10 @@ impl Shared {
         }
         // Only the node with the session can take a reattached socket.
         let is_last_hop = |forwarded: &Forwarded| {
+            let forwarder = forwarded.node(&request.headers);
+            let home = self.sessions.serving_home(connect);
             let may_pass_on = self.is_from_other_region(request)
-                || self.is_misdirected(connect, forwarded.node(&request.headers));
+                || is_misdirected(self.node, forwarder, home, self.sessions.pressures());
             !may_pass_on || forwarded.digest(&request.headers) > Some(0)
         };
         if request.extensions.get().is_some_and(is_last_hop) {
@@ -222,15 +225,6 @@ impl Shared {
             }
         }
         (fullness.is_some() && nodes.len() > 1).then(|| self.refuse_as_full(&room, &identity))
-    }
-
-    /// Whether a sick `forwarder` has passed on a resume that a healthy node still serves. The forwarder's copy of
-    /// the log may be too old to know that, and the room would move a second time.
-    fn is_misdirected(&self, connect: &Connect, forwarder: NodeId) -> bool {
-        let is_sick = |node| self.sessions.pressures()(node).is_some_and(Pressure::drains_all);
-        is_sick(forwarder)
-            && !is_sick(self.node)
-            && (self.sessions.serving_home(connect)).is_some_and(|home| home != self.node)
     }
 
     /// Waits for the lease if this node is returning from a pause or a partition. Until then it may have
