@@ -720,7 +720,7 @@ const KEYS: &[Key] = &[
         "cluster.failure_detection",
         "duration",
         "500ms",
-        "Time without contact after which a quorum declares a node lost and its participants move. An isolated node's lease expires within the same time. A process exit is detected immediately. Smaller values detect frozen nodes sooner, but RTT and jitter must stay well below the value.",
+        "Time without contact after which a quorum declares a node lost and its participants move. An isolated node's lease expires within the same time. A process exit is detected immediately. An idle region, or a takeover at a CPU limit, adds up to 1.1 s. Smaller values detect frozen nodes sooner, but RTT and jitter must stay well below the value.",
     ),
     cluster(
         "cluster.node_lost_after",

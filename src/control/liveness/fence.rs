@@ -229,7 +229,7 @@ impl Guard {
         // The lease lasts one term beyond the contact, and must end before the leader gives up on this node.
         let slack = self
             .self_fence_timeout()
-            .saturating_sub(self.renewer.term());
+            .saturating_sub(self.renewer.duration());
         match found {
             Contact::Since(since) => Contact::Since(since.min(self.leader_contact_at + slack)),
             Contact::Alone | Contact::None => found,

@@ -154,7 +154,7 @@ pub enum Step {
 #[derive(Debug)]
 pub struct LeaseRenewer {
     lease: Lease,
-    term: Duration,
+    duration: Duration,
     held: bool,
 }
 
@@ -165,7 +165,7 @@ impl LeaseRenewer {
     pub fn new(lease: Lease, failure_timeout: Duration) -> Self {
         Self {
             lease,
-            term: failure_timeout - failure_timeout / 10,
+            duration: failure_timeout - failure_timeout / 10,
             held: false,
         }
     }
@@ -178,8 +178,8 @@ impl LeaseRenewer {
 
     /// Returns how long the lease lasts after a contact.
     #[must_use]
-    pub const fn term(&self) -> Duration {
-        self.term
+    pub const fn duration(&self) -> Duration {
+        self.duration
     }
 
     /// Renews the lease or detects its expiry. Call it every few tens of milliseconds.
@@ -227,7 +227,7 @@ impl LeaseRenewer {
     fn until(&self, now: Instant, contact: Contact) -> Option<Until> {
         match contact {
             Contact::Alone => Some(Until::Forever),
-            Contact::Since(since) => Some(since + self.term)
+            Contact::Since(since) => Some(since + self.duration)
                 .filter(|until| *until > now)
                 .map(Until::At),
             Contact::None => None,

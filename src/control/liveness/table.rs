@@ -92,8 +92,8 @@ pub struct Liveness {
     granted_until: Option<Instant>,
     /// End of the grace period in which this node may skip its pings to the peer.
     grace_until: Option<Instant>,
-    /// The latest time in a grace period that counts as contact.
-    skipped_at: Option<Instant>,
+    /// The time up to which a grace period counts as contact. For a throttled node, that is the period's end.
+    excused_until: Option<Instant>,
     /// When a [throttled](GraceRequest::Throttled) node next renews its grace period.
     renews_at: Option<Instant>,
     /// When the node's last message arrived on an inter-node link, possibly through a detour.
@@ -124,7 +124,7 @@ impl Liveness {
             confirmed: None,
             granted_until: None,
             grace_until: None,
-            skipped_at: None,
+            excused_until: None,
             renews_at: None,
             reached: None,
             echoed: None,
@@ -152,7 +152,7 @@ impl Liveness {
     /// peer allowed this node to skip also counts. For a throttled node, that can lie in the future.
     #[must_use]
     pub fn contact(&self) -> Option<Instant> {
-        self.answered.max(self.confirmed).max(self.skipped_at)
+        self.answered.max(self.confirmed).max(self.excused_until)
     }
 
     /// Returns whether the ping stream is open, and [`Self::contact`] is less than `within` ago.
@@ -401,7 +401,7 @@ impl LivenessTable {
             peer.grace_until = Some(sent + length.min(GRACE) * 9 / 10);
             // A throttled node's timer is too late to record each skipped ping.
             if is_throttled {
-                peer.skipped_at = peer.skipped_at.max(peer.grace_until);
+                peer.excused_until = peer.excused_until.max(peer.grace_until);
             }
         }
     }
@@ -422,7 +422,7 @@ impl LivenessTable {
                 skips
             }
             Some(peer) if self.is_idle => {
-                peer.skipped_at = peer.skipped_at.max(Some(now));
+                peer.excused_until = peer.excused_until.max(Some(now));
                 true
             }
             _ => false,
