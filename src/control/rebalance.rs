@@ -49,6 +49,15 @@ pub enum Reason {
     Sickness,
 }
 
+impl Reason {
+    const fn speedup(self) -> u32 {
+        match self {
+            Self::Pause => PAUSED_SPEEDUP,
+            Self::Load | Self::Sickness => 1,
+        }
+    }
+}
+
 /// The settings of a [`Plan`].
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Pace {
@@ -180,6 +189,33 @@ impl Plan {
             .is_some_and(|(reason, since)| reason == Reason::Sickness && now >= since + SICK_FOR)
     }
 
+    /// Returns how many of this node's rooms may be on their way for load.
+    fn moves_max(
+        &self,
+        state: &State,
+        reason: Reason,
+        pressure_of: impl Fn(NodeId) -> Option<Pressure> + Copy,
+    ) -> usize {
+        let rooms_at = |node| state.rooms_at(node).count();
+        let own = rooms_at(self.node);
+        let peers = state.nodes.len().saturating_sub(1).max(1);
+        let of_target = |target| {
+            let percent = pressure_of(target).unwrap_or_default().percent;
+            let mut most = own / (ROOMS_PER_MOVE / reason.speedup() as usize);
+            // An idle node can take half of a node's rooms at once, from all its peers together.
+            if percent < SPARE / 2 {
+                most = most.max(own / (2 * peers));
+            }
+            // The first arrivals fill a returned node for seconds. A second wave would stay silent until then.
+            if reason == Reason::Pause && rooms_at(target) < own / 2 {
+                most = most.max(own.saturating_sub(1 + state.rooms.len() / (1 + peers)));
+            }
+            1 + most
+        };
+        let all = targets(state, self.node, reason, pressure_of);
+        all.map(of_target).max().unwrap_or(0)
+    }
+
     /// Returns the participants to move now. `rooms` should leave for `reason`, in that order.
     pub fn pick(
         &mut self,
@@ -205,22 +241,11 @@ impl Plan {
         let (_, since) = *self.since.get_or_insert((reason, now));
         let on_their_way =
             (state.rooms_at(self.node)).filter(|room| self.is_leaving(now, &room.name));
-        // An idle node can take half of a node's rooms at once, from all its peers together.
-        let is_idle = |peer| pressure_of(peer).is_some_and(|pressure| pressure.percent < SPARE / 2);
-        let speedup = match reason {
-            Reason::Pause => PAUSED_SPEEDUP,
-            _ => 1,
-        };
-        let mut rooms_per_move = ROOMS_PER_MOVE / speedup as usize;
-        if targets(state, self.node, reason, pressure_of).any(is_idle) {
-            rooms_per_move = rooms_per_move.min(2 * state.nodes.len().saturating_sub(1));
-        }
         let (after, per_second, mut rooms_left) = match reason {
             Reason::Load | Reason::Pause => (
-                self.pace.after / speedup,
+                self.pace.after / reason.speedup(),
                 self.pace.per_second,
-                (1 + state.rooms_at(self.node).count() / rooms_per_move.max(1))
-                    .saturating_sub(on_their_way.count()),
+                (self.moves_max(state, reason, pressure_of)).saturating_sub(on_their_way.count()),
             ),
             Reason::Sickness => (SICK_FOR, self.pace.drain_per_second, usize::MAX),
         };
@@ -331,11 +356,34 @@ mod tests {
         for (reason, percent, expected) in [
             (Reason::Load, SPARE - 1, 2),
             (Reason::Load, 0, 5),
-            (Reason::Pause, SPARE, 4),
+            (Reason::Pause, SPARE, 11),
         ] {
             let peer = Some(Pressure::new(percent, Cause::Media));
             let mut plan = Plan::new(NodeId(1), PACE);
             assert_eq!(moves(&mut plan, &world.state, reason, peer).len(), expected);
+        }
+    }
+
+    #[test]
+    fn paused_rooms_above_the_mean_move_together_only_to_a_node_with_few_rooms() {
+        // Node 1 has 30 rooms, and node 2 has 15. A fifth and one more may always be on their way.
+        for (at_target, expected) in [(0, 15), (9, 12), (15, 7)] {
+            let mut world = World::new();
+            world.apply(Command::PutNode(fixture::node(3)));
+            for (home, count) in [(1, 29), (2, 15), (3, at_target)] {
+                for number in 0..count {
+                    world.apply(fixture::join(&format!("s{home}-{number}"), "a", home));
+                }
+            }
+            let pressure_of = |node| {
+                let percent = if node == NodeId(3) { FULL } else { MAX };
+                Some(Pressure::new(percent, Cause::CpuLimit))
+            };
+            let plan = Plan::new(NodeId(1), PACE);
+            assert_eq!(
+                plan.moves_max(&world.state, Reason::Pause, pressure_of),
+                expected
+            );
         }
     }
 
