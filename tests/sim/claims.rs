@@ -231,14 +231,15 @@ impl World {
         self.answer_claims(id);
         let now = self.instant();
         let state = Arc::clone(self.node(id).replica.state());
-        let claims = self.process(id).claiming.iter_mut();
-        let complete: Vec<_> = claims
-            .filter_map(|(number, (_, claimant))| {
-                claimant.poll(now, &state).is_none().then_some(*number)
-            })
-            .collect();
-        for number in complete {
-            self.end_claim(id, number);
+        for number in Vec::from_iter(self.process(id).claiming.keys().copied()) {
+            let local = self.claimed_here(id, number).map(|(_, local)| local);
+            if let Some((_, claimant)) = self.process(id).claiming.get_mut(&number)
+                && claimant
+                    .poll(now, &state, || local.unwrap_or_default())
+                    .is_none()
+            {
+                self.end_claim(id, number);
+            }
         }
     }
 

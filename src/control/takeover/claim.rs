@@ -14,6 +14,9 @@ use super::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
 /// Timeout for a takeover claim sent to a node of this region. If the previous home does not
 /// respond, its lease usually expires within this time. No nonce depends on that.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
+/// Timeout for a node of this region while no reply has the connections' keys. A throttled node answers late,
+/// and some clients cannot repeat their DTLS handshake. Native SDKs give up their resume after 5 s.
+const KEYS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a takeover claim sent to a node of another region. The node's RTT is added.
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for a takeover claim sent to a node that is declared lost. Such a node may still run and
@@ -81,12 +84,20 @@ pub struct Outcome<'a, R> {
     pub acknowledged: u32,
 }
 
+/// How long a claim waits for one node.
+#[derive(Clone, Copy, Debug)]
+struct Deadline {
+    usual: Instant,
+    /// Applies while no reply has the connections' keys.
+    without_keys: Instant,
+}
+
 /// The new home's end of a claim.
 #[derive(Debug)]
 pub struct Claimant<R> {
     moved: Move,
     /// The nodes that have not replied, each with its deadline.
-    open: BTreeMap<NodeId, Instant>,
+    open: BTreeMap<NodeId, Deadline>,
     replies: Vec<R>,
     restored: Option<Mode>,
 }
@@ -99,9 +110,8 @@ impl<R: Reply> Claimant<R> {
         state: &State,
         sources: impl IntoIterator<Item = (NodeId, Link)>,
     ) -> Self {
-        let open = sources
-            .into_iter()
-            .filter_map(|(node, link)| Some((node, now + timeout(state, node, link)?)));
+        let open = (sources.into_iter())
+            .filter_map(|(node, link)| Some((node, deadline(now, state, node, link)?)));
         Self {
             moved,
             open: open.collect(),
@@ -110,9 +120,9 @@ impl<R: Reply> Claimant<R> {
         }
     }
 
-    /// Returns the nodes whose reply is outstanding, each with its deadline. Send the claim to them after [`Self::new`].
+    /// Returns the nodes whose reply is outstanding, each with its latest deadline. Send the claim to them after [`Self::new`].
     pub fn recipients(&self) -> impl Iterator<Item = (NodeId, Instant)> {
-        self.open.iter().map(|(node, by)| (*node, *by))
+        self.open.iter().map(|(node, by)| (*node, by.without_keys))
     }
 
     /// Records that the connections continue on their SSRCs, so that no further proxy offer is accepted.
@@ -135,14 +145,35 @@ impl<R: Reply> Claimant<R> {
     }
 
     /// Returns when to poll again, or `None` if the claim is complete. Also poll when a recipient is declared lost.
-    pub fn poll(&mut self, now: Instant, state: &State) -> Option<Instant> {
+    /// `local` returns this node's own reply.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        state: &State,
+        local: impl FnOnce() -> R,
+    ) -> Option<Instant> {
+        let is_overdue = self.open.values().any(|by| by.usual <= now);
+        let lacks_keys = is_overdue
+            && self.restored.is_none()
+            && self
+                .decide(None, self.replies.iter().chain([&local()]))
+                .mode
+                == Mode::Handshake;
+        let end = |by: &Deadline| {
+            if lacks_keys && by.usual <= now {
+                by.without_keys
+            } else {
+                by.usual
+            }
+        };
         self.open.retain(|node, by| {
             if is_lost(state, *node) {
-                *by = (now + LOST_TIMEOUT).min(*by);
+                by.usual = (now + LOST_TIMEOUT).min(by.usual);
+                by.without_keys = by.usual;
             }
-            now < *by
+            now < end(by)
         });
-        self.open.values().min().copied()
+        self.open.values().map(end).min()
     }
 
     /// Returns the number of outstanding recipients that `state` declares lost.
@@ -213,9 +244,19 @@ fn is_lost(state: &State, node: NodeId) -> bool {
 }
 
 /// Returns how long to wait for a node, or `None` if it gets no claim.
-fn timeout(state: &State, node: NodeId, link: Link) -> Option<Duration> {
+fn deadline(now: Instant, state: &State, node: NodeId, link: Link) -> Option<Deadline> {
     if state.nodes.contains_key(&node) {
-        return matches!(link, Link::Connected(_)).then_some(CLAIM_TIMEOUT);
+        let usual = match link {
+            Link::Connected(_) => now + CLAIM_TIMEOUT,
+            _ if is_lost(state, node) => return None,
+            // A node that has just started gets rooms before all its links are up.
+            Link::New | Link::Down => now,
+        };
+        let without_keys = now + KEYS_TIMEOUT;
+        return Some(Deadline {
+            usual,
+            without_keys,
+        });
     }
     let region = &state.node(node)?.region;
     let delay = match link {
@@ -226,7 +267,11 @@ fn timeout(state: &State, node: NodeId, link: Link) -> Option<Duration> {
         Link::New if !state.regions.is_silent(region) => 3 * state.regions.round_trip(region),
         Link::New | Link::Down => return None,
     };
-    Some((REMOTE_TIMEOUT + delay).min(CLAIM_TIMEOUT))
+    let usual = now + (REMOTE_TIMEOUT + delay).min(CLAIM_TIMEOUT);
+    Some(Deadline {
+        usual,
+        without_keys: usual,
+    })
 }
 
 /// What a node that has received a claim does next.
@@ -307,6 +352,12 @@ mod tests {
         }
     }
 
+    fn keyless() -> Report {
+        let mut report = report(0, None);
+        report.checkpoint.has_keys = false;
+        report
+    }
+
     fn state_with(second: NodeState) -> State {
         let mut state = State::default();
         for (id, own) in [
@@ -340,16 +391,63 @@ mod tests {
     fn claim_waits_for_a_silent_node_until_the_log_declares_it_lost() {
         let now = Instant::now();
         let mut claimant = claimant(now);
-        claimant.handle_reply(NodeId(3), None, &report(0, None));
+        for node in [3, 4] {
+            claimant.handle_reply(NodeId(node), None, &report(0, None));
+        }
         assert_eq!(
-            claimant.poll(now, &state_with(NodeState::Serving)),
+            claimant.poll(now, &state_with(NodeState::Serving), keyless),
             Some(now + CLAIM_TIMEOUT)
         );
         let lost = state_with(NodeState::Lost {
             cause: LossCause::Unreachable,
         });
-        assert_eq!(claimant.poll(now, &lost), Some(now + LOST_TIMEOUT));
-        assert_eq!(claimant.poll(now + LOST_TIMEOUT, &lost), None);
+        assert_eq!(claimant.poll(now, &lost, keyless), Some(now + LOST_TIMEOUT));
+        assert_eq!(claimant.poll(now + LOST_TIMEOUT, &lost, keyless), None);
+    }
+
+    #[test]
+    fn claim_waits_longer_only_while_it_lacks_the_keys() {
+        let start = Instant::now();
+        let overdue = start + CLAIM_TIMEOUT;
+        let longest = start + KEYS_TIMEOUT;
+        let state = state_with(NodeState::Serving);
+        assert_eq!(
+            claimant(start).poll(overdue, &state, || report(5, None)),
+            None
+        );
+        assert_eq!(claimant(start).poll(longest, &state, keyless), None);
+
+        let mut restored = claimant(start);
+        restored.set_restored(Mode::Standby);
+        assert_eq!(restored.poll(overdue, &state, keyless), None);
+
+        let mut late = claimant(start);
+        assert!(late.recipients().all(|(_, by)| by == longest));
+        assert_eq!(late.poll(overdue, &state, keyless), Some(longest));
+        late.handle_reply(NodeId(2), Some(report(5, None)), &keyless());
+        assert_eq!(
+            late.poll(overdue, &state, keyless),
+            None,
+            "node 3 is no longer needed"
+        );
+        assert_eq!(late.finish(keyless()).mode, Mode::IceRestart);
+
+        // Node 4 has no link.
+        let mut unlinked = claimant(start);
+        for node in [2, 3] {
+            unlinked.handle_reply(NodeId(node), Some(keyless()), &keyless());
+        }
+        assert_eq!(unlinked.poll(start, &state, keyless), Some(longest));
+        assert_eq!(unlinked.poll(start, &state, || report(5, None)), None);
+
+        let mut in_vain = claimant(start);
+        in_vain.handle_reply(NodeId(3), Some(keyless()), &keyless());
+        in_vain.handle_reply(NodeId(4), None, &keyless());
+        assert_eq!(in_vain.poll(overdue, &state, keyless), Some(longest));
+        let lost = state_with(NodeState::Lost {
+            cause: LossCause::Unreachable,
+        });
+        assert_eq!(in_vain.poll(overdue, &lost, keyless), None);
     }
 
     #[test]

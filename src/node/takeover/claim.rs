@@ -97,7 +97,8 @@ impl Takeover {
             .map(|(node, by)| self.request(&claim.session, node, by - started))
             .collect();
         while let state = self.group.state()
-            && let Some(wake) = claimant.poll(Instant::now(), &state)
+            && let Some(wake) =
+                claimant.poll(Instant::now(), &state, || self.local_reply(room, sid))
         {
             // The loss of a recipient shortens its deadline, so that change must also wake this loop.
             let lost = claimant.lost_count(&state);
