@@ -738,6 +738,17 @@ mod tests {
         (network.connection(NodeId(2), &member, purpose), calls)
     }
 
+    #[tokio::test]
+    async fn backoff_grows_longer_only_at_the_cpu_limit() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (connection, _) =
+            refused_connection(folder.path(), Purpose::Replication, Duration::ZERO);
+        let mut backoff = connection.backoff().expect("a backoff");
+        assert_eq!(backoff.nth(20), Some(Duration::from_millis(250)));
+        (connection.network.is_at_cpu_limit).store(true, Ordering::Relaxed);
+        assert_eq!(backoff.next(), Some(Duration::from_secs(1)));
+    }
+
     fn empty_append() -> AppendEntriesRequest<TypeConfig> {
         AppendEntriesRequest {
             vote: Vote::new_committed(1, NodeId(1)),
