@@ -196,24 +196,28 @@ impl Plan {
         reason: Reason,
         pressure_of: impl Fn(NodeId) -> Option<Pressure> + Copy,
     ) -> usize {
+        let percent = |node| pressure_of(node).unwrap_or_default().percent;
+        // Placement prefers this target for the resumes.
+        let Some(target) =
+            targets(state, self.node, reason, pressure_of).min_by_key(|one| percent(*one))
+        else {
+            return 0;
+        };
         let rooms_at = |node| state.rooms_at(node).count();
         let own = rooms_at(self.node);
-        let peers = state.nodes.len().saturating_sub(1).max(1);
-        let of_target = |target| {
-            let percent = pressure_of(target).unwrap_or_default().percent;
-            let mut most = own / (ROOMS_PER_MOVE / reason.speedup() as usize);
-            // An idle node can take half of a node's rooms at once, from all its peers together.
-            if percent < SPARE / 2 {
-                most = most.max(own / (2 * peers));
-            }
-            // The first arrivals fill a returned node for seconds. A second wave would stay silent until then.
-            if reason == Reason::Pause && rooms_at(target) < own / 2 {
-                most = most.max(own.saturating_sub(1 + state.rooms.len() / (1 + peers)));
-            }
-            1 + most
-        };
-        let all = targets(state, self.node, reason, pressure_of);
-        all.map(of_target).max().unwrap_or(0)
+        let serving = || (state.nodes.values()).filter(|one| one.state == NodeState::Serving);
+        let mut most = 1 + own / (ROOMS_PER_MOVE / reason.speedup() as usize);
+        // An idle node can take half of a node's rooms at once, from all its peers together.
+        if percent(target) < SPARE / 2 {
+            let senders = serving().filter(|one| one.id != target).count();
+            most = most.max(1 + own / (2 * senders.max(1)));
+        }
+        // The first arrivals fill a returned node for seconds. Rooms that wait for a second step stay silent that long.
+        if reason == Reason::Pause && rooms_at(target) < own / 2 {
+            let total: usize = serving().map(|one| rooms_at(one.id)).sum();
+            most = most.max(own.saturating_sub(total / serving().count()));
+        }
+        most
     }
 
     /// Returns the participants to move now. `rooms` should leave for `reason`, in that order.
@@ -366,10 +370,12 @@ mod tests {
 
     #[test]
     fn paused_rooms_above_the_mean_move_together_only_to_a_node_with_few_rooms() {
-        // Node 1 has 30 rooms, and node 2 has 15. A fifth and one more may always be on their way.
+        // Node 1 has 30 rooms, node 2 has 15, and node 4 is lost. A fifth and one more may always be on their way.
         for (at_target, expected) in [(0, 15), (9, 12), (15, 7)] {
             let mut world = World::new();
             world.apply(Command::PutNode(fixture::node(3)));
+            world.apply(Command::PutNode(fixture::node(4)));
+            world.apply(Command::node_lost(NodeId(4), BootId(1), LossCause::Crashed));
             for (home, count) in [(1, 29), (2, 15), (3, at_target)] {
                 for number in 0..count {
                     world.apply(fixture::join(&format!("s{home}-{number}"), "a", home));
