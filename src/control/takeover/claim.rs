@@ -15,8 +15,9 @@ use super::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
 /// respond, its lease usually expires within this time. No nonce depends on that.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
 /// Timeout for a node of this region while no reply has the connections' keys. A throttled node answers late,
-/// and some clients cannot repeat their DTLS handshake. Native SDKs give up their resume after 5 s.
-const KEYS_TIMEOUT: Duration = Duration::from_secs(3);
+/// and some clients cannot repeat their DTLS handshake.
+/// Native SDKs give up their resume after 5 s, of which they may have waited 2 s for their turn.
+const KEYS_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for a takeover claim sent to a node of another region. The node's RTT is added.
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for a takeover claim sent to a node that is declared lost. Such a node may still run and
@@ -169,7 +170,7 @@ impl<R: Reply> Claimant<R> {
         self.open.retain(|node, by| {
             if is_lost(state, *node) {
                 by.usual = (now + LOST_TIMEOUT).min(by.usual);
-                by.without_keys = by.usual;
+                by.without_keys = (now + LOST_TIMEOUT).min(by.without_keys);
             }
             now < end(by)
         });
@@ -447,7 +448,10 @@ mod tests {
         let lost = state_with(NodeState::Lost {
             cause: LossCause::Unreachable,
         });
-        assert_eq!(in_vain.poll(overdue, &lost, keyless), None);
+        assert_eq!(
+            in_vain.poll(overdue, &lost, keyless),
+            Some(overdue + LOST_TIMEOUT)
+        );
     }
 
     #[test]
