@@ -48,6 +48,8 @@ impl Maintenance {
     async fn expire(&self) {
         let core = &self.group.core;
         let mut tick = aligned_interval(EXPIRE_TICK);
+        // A leader with a failed disk refuses each attempt at once, and would log ten lines a second.
+        let mut is_failing = false;
         loop {
             self.group
                 .watch_until(|state| state.next_deadline().is_some())
@@ -59,9 +61,11 @@ impl Maintenance {
             }
             let request = RequestId(rand::random());
             match self.group.propose(request, Command::Expire).await {
-                Ok(_) => {}
+                Ok(_) => is_failing = false,
                 Err(ProposeError::Stopped) => return,
+                Err(_) if is_failing => {}
                 Err(error) => {
+                    is_failing = true;
                     tracing::warn!(%error, "cannot commit the expiry of rooms and participants; retrying")
                 }
             }
