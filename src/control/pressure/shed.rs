@@ -20,6 +20,8 @@ const GROWTH_MIN: f64 = 2.0;
 const GROWTH_SHARE_MIN: f64 = 0.05;
 /// Paused rooms with this share of the running rooms' cost can continue at once.
 const CONTINUED_SHARE: f64 = 0.1;
+/// A room of this cost overloads no healthy thread. It is that of five audio calls.
+const LIGHT_COST: f64 = 1000.0;
 /// The upper video layers return after this long below [`FULL`].
 const LAYERS_RETURN_AFTER: Duration = Duration::from_secs(10);
 /// The shortest and the longest pause. Each further pause of a room is twice as long.
@@ -192,13 +194,13 @@ impl Shedder {
     }
 
     /// Returns the rooms that should move at the pressure `percent`: the paused ones, and then the newest.
-    /// A room with most of the load stays, because it would overload the next node too.
+    /// A room with most of the load stays, because it would overload the next node too. A starved node's last light room moves.
     #[must_use]
     pub fn rooms_to_move(&self, percent: u32) -> Vec<RoomName> {
         let total: f64 = self.rooms.values().map(|room| room.cost).sum();
         let mut rooms: Vec<_> = (self.rooms.iter())
             .filter(|(_, room)| percent >= OVERLOADED || room.paused_until.is_some())
-            .filter(|(_, room)| room.cost > 0.0 && room.cost <= total / 2.0)
+            .filter(|(_, room)| room.cost > 0.0 && room.cost <= LIGHT_COST.max(total / 2.0))
             .collect();
         rooms.sort_by_key(|(name, room)| (room.paused_until.is_some(), room.number, *name));
         rooms

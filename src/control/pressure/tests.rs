@@ -373,6 +373,20 @@ fn only_rooms_that_have_added_the_load_pause() {
 }
 
 #[test]
+fn room_with_most_of_the_load_moves_only_if_it_is_light() {
+    for (rooms, expected) in [
+        (&[50][..], vec!["0"]),
+        (&[9000], vec![]),
+        (&[9000, 50], vec!["1"]),
+    ] {
+        let mut thread = Thread::with_running_calls();
+        thread.run(1, OVERLOADED, rooms, 0);
+        let expected = Vec::from_iter(expected.into_iter().map(RoomName::from));
+        assert_eq!(thread.shedder.rooms_to_move(OVERLOADED), expected);
+    }
+}
+
+#[test]
 fn video_layers_go_before_rooms_and_both_return() {
     let mut thread = Thread::with_running_calls();
     let rooms = [50, 50, 50, 50, 40, 60];
