@@ -15,6 +15,7 @@ use flotilla_model::routing::weight;
 use thiserror::Error;
 
 use crate::pressure::{Cause, FULL, OVERLOADED, PAUSING, Pressure, SPARE};
+use crate::rebalance::has_spare_peer;
 
 /// Number of nodes that a client is offered to before the region counts as full.
 const CANDIDATES_MAX: usize = 8;
@@ -158,6 +159,11 @@ pub fn candidates(
     let colocates = colocate_up_to > 0
         && room.is_none_or(|room| is_small(state, room, joining.into(), colocate_up_to));
     let pressure = |node| pressure_of(node).unwrap_or_default();
+    // Such a node moves its rooms anyway. It may have asked for this resume, and would take seconds to decline it.
+    let is_overloaded = |node| {
+        let Pressure { percent, cause } = pressure(node);
+        percent >= OVERLOADED && cause == Cause::Media && has_spare_peer(state, node, &pressure_of)
+    };
     let is_fit = |node| {
         let has_room = room.is_some_and(|room| room.homes.contains_key(&node));
         let is_unfit = if has_room {
@@ -165,7 +171,8 @@ pub fn candidates(
         } else {
             pressure(node).is_sick()
         };
-        !(is_unfit || node == arrival.node && arrival.is_leaving)
+        let is_leaving = node == arrival.node && arrival.is_leaving;
+        !(is_unfit || is_leaving || !joining && is_overloaded(node))
     };
     if !colocates && !joining && is_fit(arrival.node) {
         return vec![arrival.node];
@@ -209,6 +216,21 @@ pub fn candidates(
     nodes.sort_by_cached_key(|node| Reverse(rank(node)));
     let ids = nodes.iter().map(|node| node.id);
     ids.take(CANDIDATES_MAX).collect()
+}
+
+/// Whether `node` should get no clients from a load balancer, because it lacks CPU time even without `sessions`.
+///
+/// It would pass them on, but take seconds for that. `reported` is each node's last pressure: a starved node hears
+/// its peers so late that they often look unreachable. The node with the lowest pressure is never starved.
+pub fn is_starved(
+    state: &State,
+    node: NodeId,
+    sessions: usize,
+    reported: impl Fn(NodeId) -> Option<Pressure>,
+) -> bool {
+    let lacks_cpu =
+        |own: Pressure| own.percent >= FULL && matches!(own.cause, Cause::Media | Cause::CpuLimit);
+    sessions == 0 && reported(node).is_some_and(lacks_cpu) && has_spare_peer(state, node, reported)
 }
 
 /// Whether `node` should pass on a resume that it got from `forwarder`. `home` is the healthy node that serves the client.
@@ -334,21 +356,28 @@ mod tests {
     }
 
     #[test]
-    fn resume_stays_on_a_full_home_and_leaves_a_sick_one_for_a_node_with_room() {
+    fn resume_stays_on_a_full_home_and_leaves_an_overloaded_or_sick_one_for_a_node_with_room() {
         let state = region(&[1, 1]);
-        for (home, others, is_leaving, up_to, expected) in [
-            (Cause::Media, Cause::Media, false, 16, 1),
-            (Cause::Media, Cause::Media, true, 16, 4),
-            (Cause::Media, Cause::Media, true, 0, 4),
-            (Cause::Disk, Cause::Media, false, 16, 4),
-            (Cause::Disk, Cause::Media, false, 0, 4),
-            (Cause::Disk, Cause::Disk, false, 16, 1),
-            (Cause::UdpPort, Cause::Media, false, 16, 1),
+        let media = |percent| Pressure::new(percent, Cause::Media);
+        let highest = |cause| Pressure::new(100, cause);
+        // Nodes 2, 3 and 5 have the highest pressure, for the same cause as node 4.
+        for (home, fourth, is_leaving, up_to, expected) in [
+            (media(OVERLOADED - 1), media(10), false, 16, 1),
+            (media(OVERLOADED - 1), media(10), true, 16, 4),
+            (media(OVERLOADED - 1), media(10), true, 0, 4),
+            (media(OVERLOADED), media(10), false, 16, 4),
+            (media(OVERLOADED), media(10), false, 0, 4),
+            (media(OVERLOADED), media(SPARE), false, 16, 1),
+            (highest(Cause::Memory), media(10), false, 16, 1),
+            (highest(Cause::Disk), media(10), false, 16, 4),
+            (highest(Cause::Disk), media(10), false, 0, 4),
+            (highest(Cause::Disk), highest(Cause::Disk), false, 16, 1),
+            (highest(Cause::UdpPort), media(10), false, 16, 1),
         ] {
             let pressure_of = |node: NodeId| match node.0 {
-                1 => Some(Pressure::new(100, home)),
-                4 if others == Cause::Media => Some(Pressure::new(10, others)),
-                _ => Some(Pressure::new(100, others)),
+                1 => Some(home),
+                4 => Some(fourth),
+                _ => Some(highest(fourth.cause)),
             };
             let room = "room".into();
             let identity = "p0".into();
@@ -361,6 +390,31 @@ mod tests {
             assert_eq!(
                 candidates(&state, arrival, up_to, pressure_of)[0],
                 NodeId(expected)
+            );
+        }
+    }
+
+    #[test]
+    fn node_is_starved_only_without_sessions_and_beside_a_spare_peer() {
+        let state = region(&[]);
+        for (percent, cause, sessions, peers, expected) in [
+            (FULL, Cause::CpuLimit, 0, SPARE - 1, true),
+            (100, Cause::Media, 0, 0, true),
+            (100, Cause::Media, 1, 0, false),
+            (100, Cause::Media, 0, SPARE, false),
+            (FULL - 1, Cause::CpuLimit, 0, 0, false),
+            // These nodes pass clients on in time. The first has recovered from its fault.
+            (FULL, Cause::Disk, 0, 0, false),
+            (FULL, Cause::DiskSpace, 0, 0, false),
+        ] {
+            let reported = |node: NodeId| match node.0 {
+                1 => Some(Pressure::new(percent, cause)),
+                _ => Some(Pressure::new(peers, Cause::Media)),
+            };
+            assert_eq!(
+                is_starved(&state, NodeId(1), sessions, reported),
+                expected,
+                "{percent}, {cause:?}, {sessions}, {peers}"
             );
         }
     }

@@ -136,6 +136,17 @@ pub fn targets(
         .filter(move |id| *id != node && pressure_of(*id).is_some_and(has_room))
 }
 
+/// Whether a peer of `node` could take rooms from an overloaded node.
+pub fn has_spare_peer(
+    state: &State,
+    node: NodeId,
+    pressure_of: impl Fn(NodeId) -> Option<Pressure>,
+) -> bool {
+    targets(state, node, Reason::Load, pressure_of)
+        .next()
+        .is_some()
+}
+
 impl Plan {
     /// Creates a plan for `node`.
     #[must_use]

@@ -8,6 +8,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::any;
+use flotilla_control::placement::is_starved;
 use flotilla_control::pressure::Pressure;
 use flotilla_control::rebalance::{Reason, targets};
 use flotilla_model::cluster::NodeState;
@@ -182,6 +183,8 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         && targets(&state, shared.node, Reason::Sickness, pressure_of)
             .next()
             .is_some();
+    let sessions = shared.sessions.shards.session_count();
+    let reported = |node| shared.mesh.reported_pressure(node);
     // The lease shows that the majority hears this node too, and that no other node has its clients.
     let reaches_majority =
         || shared.hears_majority() && shared.sessions.shards.lease().holds(Instant::now());
@@ -196,6 +199,8 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         "the other nodes have declared this node lost"
     } else if is_sick {
         "this node is sick; see `flotilla cluster status`"
+    } else if is_starved(&state, shared.node, sessions, reported) {
+        "this node lacks CPU time even without calls; see docs/overload.md"
     } else if state.regions.is_closed() {
         "this region is out of service; see `flotilla admin regions`"
     } else if let Some(reason) = confirmation.await {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::audience::webhooks::RESUME_WINDOW;
-use flotilla_control::rebalance::{Reason, targets};
+use flotilla_control::rebalance::has_spare_peer;
 use flotilla_control::takeover::claim::Move;
 use flotilla_media::command::Command;
 use flotilla_media::event::Urgency;
@@ -73,14 +73,7 @@ impl Sessions {
 
     /// Whether another node of the region could take rooms from an overloaded one.
     pub fn has_spare_peer(&self) -> bool {
-        targets(
-            &self.group.state(),
-            self.config.node,
-            Reason::Load,
-            self.pressures(),
-        )
-        .next()
-        .is_some()
+        has_spare_peer(&self.group.state(), self.config.node, self.pressures())
     }
 
     fn is_media_late(&self) -> bool {
