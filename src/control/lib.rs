@@ -19,7 +19,7 @@
 //! #     state.apply(&entry).result?;
 //! # }
 //!
-//! let arrival = Arrival { node: NodeId(1), room: &"lobby".into(), resumes: None, is_leaving: false };
+//! let arrival = Arrival { node: NodeId(1), room: &"lobby".into(), resumes: None, leaves: None };
 //! let colocate_up_to = 16;
 //! assert_eq!(candidates(&state, arrival, colocate_up_to, |_| Some(Default::default())), [NodeId(2), NodeId(1)]);
 //! assert_eq!(candidates(&state, arrival, colocate_up_to, |_| None), [NodeId(1)]);

@@ -14,7 +14,7 @@ use flotilla_model::room::Room;
 use flotilla_model::routing::weight;
 use thiserror::Error;
 
-use crate::pressure::{Cause, FULL, OVERLOADED, PAUSING, Pressure, SPARE};
+use crate::pressure::{Cause, FULL, OVERLOADED, Pressure};
 use crate::rebalance::has_spare_peer;
 
 /// Number of nodes that a client is offered to before the region counts as full.
@@ -29,8 +29,8 @@ pub struct Arrival<'a> {
     pub room: &'a RoomName,
     /// The client's identity if it resumes, or `None` if it joins.
     pub resumes: Option<&'a Identity>,
-    /// Whether this node has asked the room to move ([`crate::rebalance`]).
-    pub is_leaving: bool,
+    /// The node that has asked the client to move. See [`crate::rebalance`] and [`is_avoided`].
+    pub leaves: Option<NodeId>,
 }
 
 /// What a client asks of a node.
@@ -159,11 +159,6 @@ pub fn candidates(
     let colocates = colocate_up_to > 0
         && room.is_none_or(|room| is_small(state, room, joining.into(), colocate_up_to));
     let pressure = |node| pressure_of(node).unwrap_or_default();
-    // Such a node moves its rooms anyway. It may have asked for this resume, and would take seconds to decline it.
-    let is_overloaded = |node| {
-        let Pressure { percent, cause } = pressure(node);
-        percent >= OVERLOADED && cause == Cause::Media && has_spare_peer(state, node, &pressure_of)
-    };
     let is_fit = |node| {
         let has_room = room.is_some_and(|room| room.homes.contains_key(&node));
         let is_unfit = if has_room {
@@ -171,8 +166,7 @@ pub fn candidates(
         } else {
             pressure(node).is_sick()
         };
-        let is_leaving = node == arrival.node && arrival.is_leaving;
-        !(is_unfit || is_leaving || !joining && is_overloaded(node))
+        !is_unfit && arrival.leaves != Some(node)
     };
     if !colocates && !joining && is_fit(arrival.node) {
         return vec![arrival.node];
@@ -203,8 +197,7 @@ pub fn candidates(
             is_fit(node.id),
             is_first,
             served.len(),
-            // Few classes, so that nodes with slightly different figures still agree.
-            [SPARE, FULL, PAUSING].map(|level| pressure(node.id).percent < level),
+            Reverse(pressure(node.id).class()),
             standby == Some(node.id),
             weight(arrival.room.as_str(), node.id),
         )
@@ -218,19 +211,32 @@ pub fn candidates(
     ids.take(CANDIDATES_MAX).collect()
 }
 
-/// Whether `node` should get no clients from a load balancer, because it lacks CPU time even without `sessions`.
+/// Whether resumes should avoid their `home`, which has lost its lease and has asked its clients to resume elsewhere.
+///
+/// An overloaded home would take seconds to decline each resume. If no peer is spare, the cause is rather the region's.
+pub fn is_avoided(
+    state: &State,
+    home: NodeId,
+    pressure_of: impl Fn(NodeId) -> Option<Pressure>,
+) -> bool {
+    let is_overloaded = |own: Pressure| own.percent >= OVERLOADED && own.cause == Cause::Media;
+    pressure_of(home).is_some_and(is_overloaded) && has_spare_peer(state, home, pressure_of)
+}
+
+/// Whether `node` should get no clients from a load balancer, because it lacks CPU time even without load.
+/// It `has_load` with any session, or under a flood.
 ///
 /// It would pass them on, but take seconds for that. `reported` is each node's last pressure: a starved node hears
 /// its peers so late that they often look unreachable. The node with the lowest pressure is never starved.
 pub fn is_starved(
     state: &State,
     node: NodeId,
-    sessions: usize,
+    has_load: bool,
     reported: impl Fn(NodeId) -> Option<Pressure>,
 ) -> bool {
     let lacks_cpu =
         |own: Pressure| own.percent >= FULL && matches!(own.cause, Cause::Media | Cause::CpuLimit);
-    sessions == 0 && reported(node).is_some_and(lacks_cpu) && has_spare_peer(state, node, reported)
+    !has_load && reported(node).is_some_and(lacks_cpu) && has_spare_peer(state, node, reported)
 }
 
 /// Whether `node` should pass on a resume that it got from `forwarder`. `home` is the healthy node that serves the client.
@@ -254,6 +260,7 @@ mod tests {
     use flotilla_model::id::{BootId, RequestId, UnixMillis};
 
     use super::*;
+    use crate::pressure::SPARE;
 
     fn apply(state: &mut State, command: Command) {
         let entry = LoggedCommand {
@@ -284,7 +291,7 @@ mod tests {
                 node: NodeId(id),
                 room: &room,
                 resumes: resumes.as_ref(),
-                is_leaving: false,
+                leaves: None,
             };
             candidates(state, arrival, up_to, |_| Some(Pressure::default()))[0].0
         })
@@ -356,28 +363,21 @@ mod tests {
     }
 
     #[test]
-    fn resume_stays_on_a_full_home_and_leaves_an_overloaded_or_sick_one_for_a_node_with_room() {
+    fn resume_stays_on_a_full_home_and_leaves_a_sick_one_for_a_node_with_room() {
         let state = region(&[1, 1]);
-        let media = |percent| Pressure::new(percent, Cause::Media);
-        let highest = |cause| Pressure::new(100, cause);
-        // Nodes 2, 3 and 5 have the highest pressure, for the same cause as node 4.
-        for (home, fourth, is_leaving, up_to, expected) in [
-            (media(OVERLOADED - 1), media(10), false, 16, 1),
-            (media(OVERLOADED - 1), media(10), true, 16, 4),
-            (media(OVERLOADED - 1), media(10), true, 0, 4),
-            (media(OVERLOADED), media(10), false, 16, 4),
-            (media(OVERLOADED), media(10), false, 0, 4),
-            (media(OVERLOADED), media(SPARE), false, 16, 1),
-            (highest(Cause::Memory), media(10), false, 16, 1),
-            (highest(Cause::Disk), media(10), false, 16, 4),
-            (highest(Cause::Disk), media(10), false, 0, 4),
-            (highest(Cause::Disk), highest(Cause::Disk), false, 16, 1),
-            (highest(Cause::UdpPort), media(10), false, 16, 1),
+        for (home, others, is_leaving, up_to, expected) in [
+            (Cause::Media, Cause::Media, false, 16, 1),
+            (Cause::Media, Cause::Media, true, 16, 4),
+            (Cause::Media, Cause::Media, true, 0, 4),
+            (Cause::Disk, Cause::Media, false, 16, 4),
+            (Cause::Disk, Cause::Media, false, 0, 4),
+            (Cause::Disk, Cause::Disk, false, 16, 1),
+            (Cause::UdpPort, Cause::Media, false, 16, 1),
         ] {
             let pressure_of = |node: NodeId| match node.0 {
-                1 => Some(home),
-                4 => Some(fourth),
-                _ => Some(highest(fourth.cause)),
+                1 => Some(Pressure::new(100, home)),
+                4 if others == Cause::Media => Some(Pressure::new(10, others)),
+                _ => Some(Pressure::new(100, others)),
             };
             let room = "room".into();
             let identity = "p0".into();
@@ -385,7 +385,7 @@ mod tests {
                 node: NodeId(1),
                 room: &room,
                 resumes: Some(&identity),
-                is_leaving,
+                leaves: is_leaving.then_some(NodeId(1)),
             };
             assert_eq!(
                 candidates(&state, arrival, up_to, pressure_of)[0],
@@ -394,27 +394,54 @@ mod tests {
         }
     }
 
+    /// Returns the pressures of a region in which only node 1 differs from its peers.
+    fn beside(own: Pressure, peers: u32) -> impl Fn(NodeId) -> Option<Pressure> {
+        move |node| match node.0 {
+            1 => Some(own),
+            _ => Some(Pressure::new(peers, Cause::Media)),
+        }
+    }
+
     #[test]
-    fn node_is_starved_only_without_sessions_and_beside_a_spare_peer() {
-        let state = region(&[]);
-        for (percent, cause, sessions, peers, expected) in [
-            (FULL, Cause::CpuLimit, 0, SPARE - 1, true),
-            (100, Cause::Media, 0, 0, true),
-            (100, Cause::Media, 1, 0, false),
-            (100, Cause::Media, 0, SPARE, false),
-            (FULL - 1, Cause::CpuLimit, 0, 0, false),
-            // These nodes pass clients on in time. The first has recovered from its fault.
-            (FULL, Cause::Disk, 0, 0, false),
-            (FULL, Cause::DiskSpace, 0, 0, false),
+    fn resume_through_a_peer_avoids_only_an_overloaded_home_beside_a_spare_peer() {
+        let state = region(&[1, 1]);
+        for (percent, cause, peers, stays) in [
+            (OVERLOADED, Cause::Media, SPARE - 1, false),
+            (OVERLOADED, Cause::Media, SPARE, true),
+            (OVERLOADED - 1, Cause::Media, 0, true),
+            // All nodes report this without a quorum.
+            (100, Cause::Commits, 0, true),
         ] {
-            let reported = |node: NodeId| match node.0 {
-                1 => Some(Pressure::new(percent, cause)),
-                _ => Some(Pressure::new(peers, Cause::Media)),
+            let pressure_of = beside(Pressure::new(percent, cause), peers);
+            let arrival = Arrival {
+                node: NodeId(2),
+                room: &"room".into(),
+                resumes: Some(&"p0".into()),
+                leaves: is_avoided(&state, NodeId(1), &pressure_of).then_some(NodeId(1)),
             };
+            let first = candidates(&state, arrival, 16, pressure_of)[0];
+            assert_eq!(first == NodeId(1), stays, "{percent}, {cause:?}, {peers}");
+        }
+    }
+
+    #[test]
+    fn node_is_starved_only_without_load_and_beside_a_spare_peer() {
+        let state = region(&[]);
+        for (percent, cause, has_load, peers, expected) in [
+            (FULL, Cause::CpuLimit, false, SPARE - 1, true),
+            (100, Cause::Media, false, 0, true),
+            (100, Cause::Media, true, 0, false),
+            (100, Cause::Media, false, SPARE, false),
+            (FULL - 1, Cause::CpuLimit, false, 0, false),
+            // These nodes pass clients on in time. The first has recovered from its fault.
+            (FULL, Cause::Disk, false, 0, false),
+            (FULL, Cause::DiskSpace, false, 0, false),
+        ] {
+            let reported = beside(Pressure::new(percent, cause), peers);
             assert_eq!(
-                is_starved(&state, NodeId(1), sessions, reported),
+                is_starved(&state, NodeId(1), has_load, reported),
                 expected,
-                "{percent}, {cause:?}, {sessions}, {peers}"
+                "{percent}, {cause:?}, {has_load}, {peers}"
             );
         }
     }

@@ -171,6 +171,13 @@ impl Pressure {
         Self { percent, cause }
     }
 
+    /// Returns the number of placement's thresholds that the figure has reached. Placement prefers the lowest class.
+    /// There are few, so that nodes with slightly different figures still agree.
+    #[must_use]
+    pub fn class(self) -> usize {
+        [SPARE, FULL, PAUSING].partition_point(|level| *level <= self.percent)
+    }
+
     /// Whether the node has a fault now. For a while after one, its pressure is [`FULL`].
     #[must_use]
     pub const fn is_sick(self) -> bool {

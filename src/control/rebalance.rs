@@ -18,7 +18,7 @@ pub const STEP: Duration = Duration::from_secs(1);
 /// How long a node must be sick while another is not. A fault of all nodes is known to all by then.
 const SICK_FOR: Duration = Duration::from_secs(1);
 /// How long this node passes on the resumes of a room that it has asked to move.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a room that has moved here, or was asked in vain, is not moved for load.
 const SETTLE: Duration = Duration::from_secs(600);
 /// At most one of this many rooms is on its way for load, so that the pressures can follow.
@@ -207,11 +207,9 @@ impl Plan {
         reason: Reason,
         pressure_of: impl Fn(NodeId) -> Option<Pressure> + Copy,
     ) -> usize {
-        let percent = |node| pressure_of(node).unwrap_or_default().percent;
-        // Placement prefers this target for the resumes.
-        let Some(target) =
-            targets(state, self.node, reason, pressure_of).min_by_key(|one| percent(*one))
-        else {
+        let pressure = |node| pressure_of(node).unwrap_or_default();
+        let targets = || targets(state, self.node, reason, pressure_of);
+        let Some(target) = targets().min_by_key(|one| pressure(*one).percent) else {
             return 0;
         };
         let rooms_at = |node| state.rooms_at(node).count();
@@ -219,12 +217,15 @@ impl Plan {
         let serving = || (state.nodes.values()).filter(|one| one.state == NodeState::Serving);
         let mut most = 1 + own / (ROOMS_PER_MOVE / reason.speedup() as usize);
         // An idle node can take half of a node's rooms at once, from all its peers together.
-        if percent(target) < SPARE / 2 {
+        if pressure(target).percent < SPARE / 2 {
             let senders = serving().filter(|one| one.id != target).count();
             most = most.max(1 + own / (2 * senders.max(1)));
         }
         // The first arrivals fill a returned node for seconds. Rooms that wait for a second step stay silent that long.
-        if reason == Reason::Pause && rooms_at(target) < own / 2 {
+        // Placement spreads the resumes over all targets of the lowest class.
+        let mut preferred =
+            targets().filter(|one| pressure(*one).class() == pressure(target).class());
+        if reason == Reason::Pause && preferred.all(|one| rooms_at(one) < own / 2) {
             let total: usize = serving().map(|one| rooms_at(one.id)).sum();
             most = most.max(own.saturating_sub(total / serving().count()));
         }
@@ -382,7 +383,9 @@ mod tests {
     #[test]
     fn paused_rooms_above_the_mean_move_together_only_to_a_node_with_few_rooms() {
         // Node 1 has 30 rooms, node 2 has 15, and node 4 is lost. A fifth and one more may always be on their way.
-        for (at_target, expected) in [(0, 15), (9, 12), (15, 7)] {
+        for (at_target, second, expected) in
+            [(0, MAX, 15), (9, MAX, 12), (15, MAX, 7), (0, FULL + 1, 7)]
+        {
             let mut world = World::new();
             world.apply(Command::PutNode(fixture::node(3)));
             world.apply(Command::PutNode(fixture::node(4)));
@@ -393,7 +396,7 @@ mod tests {
                 }
             }
             let pressure_of = |node| {
-                let percent = if node == NodeId(3) { FULL } else { MAX };
+                let percent = if node == NodeId(3) { FULL } else { second };
                 Some(Pressure::new(percent, Cause::CpuLimit))
             };
             let plan = Plan::new(NodeId(1), PACE);

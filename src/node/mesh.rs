@@ -450,6 +450,15 @@ impl Mesh {
         self.liveness().of(node)?.pressure
     }
 
+    /// Returns whether this node or a peer in its region has lost its lease, and has just asked its clients to resume elsewhere.
+    #[must_use]
+    pub fn redirects(&self, node: NodeId) -> bool {
+        if node == self.shared.own.node {
+            return self.liveness().redirects();
+        }
+        self.liveness().of(node).is_some_and(|peer| peer.redirects)
+    }
+
     /// Returns a node's pressure, or `None` if it is unreachable. A node that reports none counts as idle.
     #[must_use]
     pub fn pressure_of(&self, node: NodeId) -> Option<Pressure> {

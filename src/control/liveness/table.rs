@@ -25,6 +25,7 @@ use flotilla_model::id::{BootId, NodeId};
 
 use super::delay::Delays;
 use crate::pressure::{CpuLimit, Pressure};
+use crate::rebalance::MOVE_TIMEOUT;
 
 /// A fault of a node that still responds to pings.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -110,6 +111,8 @@ pub struct Liveness {
     pub health_fault: Option<(HealthFault, Instant)>,
     /// The pressure in the node's last ping reply. Version 0.1.0 reports none.
     pub pressure: Option<Pressure>,
+    /// What that reply said of [`LivenessTable::redirects`].
+    pub redirects: bool,
 }
 
 impl Liveness {
@@ -133,6 +136,7 @@ impl Liveness {
             refused_at: None,
             health_fault: None,
             pressure: None,
+            redirects: false,
         }
     }
 
@@ -229,6 +233,8 @@ pub struct LivenessTable {
     own_fault: HealthFault,
     /// The pressure that this node reports.
     pub own_pressure: Pressure,
+    /// When this node, without its lease, last asked its clients to resume elsewhere.
+    pub redirected_at: Option<Instant>,
     /// How this node's CPU limit affects it.
     pub cpu_limit: CpuLimit,
 }
@@ -512,10 +518,17 @@ impl LivenessTable {
         };
     }
 
-    /// Records the pressure in a node's ping reply.
-    pub fn record_pressure(&mut self, node: NodeId, pressure: Option<Pressure>) {
+    /// Whether the clients that this node has asked to resume elsewhere may still be on their way.
+    #[must_use]
+    pub fn redirects(&self, now: Instant) -> bool {
+        self.redirected_at.is_some_and(|at| now < at + MOVE_TIMEOUT)
+    }
+
+    /// Records the pressure in a node's ping reply, and whether that node [redirects](Self::redirects) its clients.
+    pub fn record_pressure(&mut self, node: NodeId, pressure: Option<Pressure>, redirects: bool) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.pressure = pressure;
+            peer.redirects = redirects;
         }
     }
 

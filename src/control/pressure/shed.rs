@@ -20,8 +20,8 @@ const GROWTH_MIN: f64 = 2.0;
 const GROWTH_SHARE_MIN: f64 = 0.05;
 /// Paused rooms with this share of the running rooms' cost can continue at once.
 const CONTINUED_SHARE: f64 = 0.1;
-/// A room of this cost overloads no healthy thread. It is that of five audio calls.
-const LIGHT_COST: f64 = 1000.0;
+/// This many datagrams a second overload no healthy thread. Five audio calls read and send as many.
+const LIGHT_TRAFFIC: f64 = 1000.0;
 /// The upper video layers return after this long below [`FULL`].
 const LAYERS_RETURN_AFTER: Duration = Duration::from_secs(10);
 /// The shortest and the longest pause. Each further pause of a room is twice as long.
@@ -68,6 +68,7 @@ pub struct Shedder {
     /// When rooms last paused or continued.
     changed_at: Instant,
     lowest_layers_until: Option<Instant>,
+    is_light: bool,
 }
 
 impl Shedder {
@@ -80,6 +81,7 @@ impl Shedder {
             updated_at: now,
             changed_at: now,
             lowest_layers_until: None,
+            is_light: true,
         }
     }
 
@@ -90,13 +92,14 @@ impl Shedder {
     }
 
     /// Takes the `traffic` of all rooms, and decides. `percent` and `is_failing` come from the thread's meter.
-    /// `datagrams` counts all that the thread has read or sent since the last call, on any path.
+    /// `datagrams` counts all that the thread has read or sent since the last call, on any path. It has discarded
+    /// `late` ones of them at once.
     pub fn update(
         &mut self,
         now: Instant,
         (percent, is_failing): (u32, bool),
         traffic: &HashMap<&RoomName, Traffic>,
-        datagrams: u64,
+        (datagrams, late): (u64, u64),
     ) {
         let elapsed = now.saturating_duration_since(std::mem::replace(&mut self.updated_at, now));
         self.rooms.retain(|name, _| traffic.contains_key(name));
@@ -120,8 +123,10 @@ impl Shedder {
             self.lowest_layers_until = Some(now + LAYERS_RETURN_AFTER);
         }
         self.lowest_layers_until.take_if(|until| *until <= now);
+        let per_second = |count| count as f64 / elapsed.max(INTERVAL).as_secs_f64();
+        self.is_light = per_second(datagrams) <= LIGHT_TRAFFIC;
         if is_failing {
-            self.pause(now, datagrams as f64 / elapsed.max(INTERVAL).as_secs_f64());
+            self.pause(now, per_second(datagrams.saturating_sub(late)));
         } else if percent < PAUSING && now >= self.changed_at + PAUSE.0 {
             self.continue_some(now);
         }
@@ -176,6 +181,12 @@ impl Shedder {
         self.lowest_layers_until.is_some()
     }
 
+    /// Whether the thread has so little traffic that neither a room nor a flood can be the cause of an overload.
+    #[must_use]
+    pub const fn is_light(&self) -> bool {
+        self.is_light
+    }
+
     /// Whether the thread discards this room's media.
     #[must_use]
     pub fn is_paused(&self, room: &RoomName) -> bool {
@@ -194,13 +205,14 @@ impl Shedder {
     }
 
     /// Returns the rooms that should move at the pressure `percent`: the paused ones, and then the newest.
-    /// A room with most of the load stays, because it would overload the next node too. A starved node's last light room moves.
+    /// A room with most of the load stays, because it would overload the next node too.
+    /// That does not apply to a [light](Self::is_light) load.
     #[must_use]
     pub fn rooms_to_move(&self, percent: u32) -> Vec<RoomName> {
         let total: f64 = self.rooms.values().map(|room| room.cost).sum();
         let mut rooms: Vec<_> = (self.rooms.iter())
             .filter(|(_, room)| percent >= OVERLOADED || room.paused_until.is_some())
-            .filter(|(_, room)| room.cost > 0.0 && room.cost <= LIGHT_COST.max(total / 2.0))
+            .filter(|(_, room)| room.cost > 0.0 && (self.is_light || room.cost <= total / 2.0))
             .collect();
         rooms.sort_by_key(|(name, room)| (room.paused_until.is_some(), room.number, *name));
         rooms

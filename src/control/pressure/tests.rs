@@ -345,8 +345,12 @@ impl Thread {
         let all = 2 * rooms.iter().sum::<u32>() + foreign;
         for _ in 0..updates {
             self.now += INTERVAL;
-            self.shedder
-                .update(self.now, (percent, percent >= MAX), &traffic, all.into());
+            self.shedder.update(
+                self.now,
+                (percent, percent >= MAX),
+                &traffic,
+                (all.into(), 0),
+            );
         }
         (0..rooms.len())
             .filter(|index| self.shedder.is_paused(&names[*index]))
@@ -373,14 +377,15 @@ fn only_rooms_that_have_added_the_load_pause() {
 }
 
 #[test]
-fn room_with_most_of_the_load_moves_only_if_it_is_light() {
-    for (rooms, expected) in [
-        (&[50][..], vec!["0"]),
-        (&[9000], vec![]),
-        (&[9000, 50], vec!["1"]),
+fn room_with_most_of_the_load_moves_only_without_any_flood() {
+    for (rooms, foreign, expected) in [
+        (&[50][..], 0, vec!["0"]),
+        (&[50], 9000, vec![]),
+        (&[9000], 0, vec![]),
+        (&[9000, 50], 0, vec!["1"]),
     ] {
         let mut thread = Thread::with_running_calls();
-        thread.run(1, OVERLOADED, rooms, 0);
+        thread.run(1, OVERLOADED, rooms, foreign);
         let expected = Vec::from_iter(expected.into_iter().map(RoomName::from));
         assert_eq!(thread.shedder.rooms_to_move(OVERLOADED), expected);
     }

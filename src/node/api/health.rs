@@ -183,11 +183,12 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         && targets(&state, shared.node, Reason::Sickness, pressure_of)
             .next()
             .is_some();
-    let sessions = shared.sessions.shards.session_count();
+    let shards = &shared.sessions.shards;
+    let has_load = shards.session_count() > 0
+        || (shards.handles().iter()).any(|shard| shard.load().report().has_load);
     let reported = |node| shared.mesh.reported_pressure(node);
     // The lease shows that the majority hears this node too, and that no other node has its clients.
-    let reaches_majority =
-        || shared.hears_majority() && shared.sessions.shards.lease().holds(Instant::now());
+    let reaches_majority = || shared.hears_majority() && shards.lease().holds(Instant::now());
     let confirmation = shared
         .confirmation
         .obstacle(&shared.group, reaches_majority);
@@ -199,13 +200,13 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         "the other nodes have declared this node lost"
     } else if is_sick {
         "this node is sick; see `flotilla cluster status`"
-    } else if is_starved(&state, shared.node, sessions, reported) {
+    } else if is_starved(&state, shared.node, has_load, reported) {
         "this node lacks CPU time even without calls; see docs/overload.md"
     } else if state.regions.is_closed() {
         "this region is out of service; see `flotilla admin regions`"
     } else if let Some(reason) = confirmation.await {
         reason
-    } else if shared.sessions.shards.relay_health().is_isolated() {
+    } else if shards.relay_health().is_isolated() {
         "no other node answers this node's relays; open the media UDP ports between the nodes"
     } else {
         return None;

@@ -12,9 +12,9 @@ use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
 use flotilla_control::placement::{
-    Arrival, Demand, Full, Occupancy, Stage, candidates, fullness, is_misdirected,
+    Arrival, Demand, Full, Occupancy, Stage, candidates, fullness, is_avoided, is_misdirected,
 };
-use flotilla_model::id::{Identity, RoomName};
+use flotilla_model::id::{Identity, NodeId, RoomName};
 use flotilla_signal::connect::{Connect, Endpoint};
 use flotilla_signal::quirks::waits_long_for_resume;
 use tracing::{debug, info};
@@ -156,9 +156,9 @@ impl Shared {
         let mut required_home = self.sessions.await_standby(connect).await;
         let fullness = self.fullness(connect);
         let room = rtc::room_of(connect);
-        let is_resume = connect.parameters.reconnect.is_some();
-        let is_leaving = is_resume && self.sessions.rebalance().is_leaving(Instant::now(), &room);
-        if is_resume {
+        let leaves = self.node_to_leave(connect);
+        let is_leaving = leaves == Some(self.node);
+        if connect.parameters.reconnect.is_some() {
             self.await_return().await;
             // A node that has just returned may have learnt of a takeover meanwhile.
             required_home = required_home.and_then(|_| self.sessions.serving_home(connect));
@@ -191,7 +191,7 @@ impl Shared {
             node: self.node,
             room: &room,
             resumes: connect.parameters.reconnect.as_ref().map(|_| &identity),
-            is_leaving,
+            leaves,
         };
         if arrival.resumes.is_none() && !self.is_open() {
             return None;
@@ -202,7 +202,7 @@ impl Shared {
         let up_to = self.config.services.colocate_up_to * u32::from(colocates);
         let pressure_of = self.sessions.pressures();
         let mut nodes = candidates(&self.group.state(), arrival, up_to, pressure_of);
-        if let Some(home) = required_home.filter(|home| !is_leaving || *home != self.node) {
+        if let Some(home) = required_home.filter(|home| leaves != Some(*home)) {
             nodes.retain(|node| *node != home);
             nodes.insert(0, home);
         }
@@ -225,6 +225,19 @@ impl Shared {
             }
         }
         (fullness.is_some() && nodes.len() > 1).then(|| self.refuse_as_full(&room, &identity))
+    }
+
+    /// Returns the node that has asked a resuming client to move.
+    fn node_to_leave(&self, connect: &Connect) -> Option<NodeId> {
+        connect.parameters.reconnect.as_ref()?;
+        let room = rtc::room_of(connect);
+        if self.sessions.rebalance().is_leaving(Instant::now(), &room) {
+            return Some(self.node);
+        }
+        let home = self.sessions.find_here(connect)?.home;
+        (self.mesh.redirects(home)
+            && is_avoided(&self.group.state(), home, self.sessions.pressures()))
+        .then_some(home)
     }
 
     /// Waits for the lease if this node is returning from a pause or a partition. Until then it may have

@@ -116,6 +116,7 @@ impl Fence {
                         "the lease remains expired; clients are asked to resume elsewhere"
                     );
                 }
+                self.mesh.liveness().record_redirect();
                 // Broadcast again, to reach the sessions created since the lease expired.
                 self.hub.broadcast(|| Message::LeaseExpired);
                 self.hub.broadcast(|| Message::Drain);

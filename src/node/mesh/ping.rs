@@ -77,6 +77,17 @@ impl SharedLiveness {
         table.own_pressure = pressure;
     }
 
+    /// Sets [`LivenessTable::redirected_at`] to now.
+    pub fn record_redirect(&self) {
+        lock(&self.table).redirected_at = Some(Instant::now());
+    }
+
+    /// See [`LivenessTable::redirects`].
+    #[must_use]
+    pub fn redirects(&self) -> bool {
+        lock(&self.table).redirects(Instant::now())
+    }
+
     /// Sets [`LivenessTable::cpu_limit`].
     pub fn set_cpu_limit(&self, limit: CpuLimit) {
         lock(&self.table).cpu_limit = limit;
@@ -234,6 +245,7 @@ impl Responder {
             return None;
         }
         let (own_fault, pressure) = self.mesh.liveness().own_condition();
+        let redirects = self.mesh.liveness().redirects();
         let mut table = lock(&liveness.table);
         let now = Instant::now();
         table.record_ping(node, boot, now);
@@ -250,6 +262,7 @@ impl Responder {
             health_fault: proto::HealthFault::from(own_fault).into(),
             pressure: Some(pressure.percent),
             pressure_cause: pressure.cause as u32,
+            redirects,
             own_token: (request.has_turn && grace.is_none()).then(|| token(self.started)),
             grace_ms: grace.and_then(|length| length.as_millis().try_into().ok()),
         })
@@ -395,6 +408,7 @@ impl PingTask {
             table.record_pressure(
                 self.node,
                 reply.pressure.map(|percent| Pressure::new(percent, cause)),
+                reply.redirects,
             );
             if let Some(length) = reply.grace_ms {
                 table.begin_grace(self.node, sent, Duration::from_millis(length.into()));

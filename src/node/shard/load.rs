@@ -26,6 +26,8 @@ pub struct LoadReport {
     pub rooms_to_move: Vec<RoomName>,
     /// Those of them that are paused.
     pub paused_rooms: Vec<RoomName>,
+    /// Whether its traffic is more than [light](Shedder::is_light).
+    pub has_load: bool,
     /// If no client's datagram has arrived since the last report, the rooms that should have sent one.
     pub silent_rooms: Vec<RoomName>,
     /// In that case, the number of rooms with a client that has no path.
@@ -142,13 +144,13 @@ impl Shard {
                 let (datagrams, late) = std::mem::take(&mut self.load.client_datagrams);
                 self.metrics.datagrams_late.inc_by(late);
                 let all = std::mem::take(&mut self.load.datagrams);
-                self.shed(now, all.saturating_sub(late), engine);
+                self.shed(now, (all, late), engine);
                 self.report_load(datagrams, engine);
             }
         }
     }
 
-    fn shed(&mut self, now: Instant, datagrams: u64, engine: &mut Engine) {
+    fn shed(&mut self, now: Instant, datagrams: (u64, u64), engine: &mut Engine) {
         let Load {
             meter,
             shedder,
@@ -217,6 +219,7 @@ impl Shard {
         let mut report = LoadReport {
             rooms_to_move: self.load.shedder.rooms_to_move(percent),
             paused_rooms: self.load.shedder.rooms_to_move(0),
+            has_load: !self.load.shedder.is_light(),
             silent_rooms: silent.into_iter().cloned().collect(),
             unconnected_rooms: unconnected.len(),
             client_datagrams: self.load.shared.report().client_datagrams + datagrams,
