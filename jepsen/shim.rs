@@ -52,7 +52,7 @@ impl Shim {
         let library = folder.join("shim.so");
         fs::write(&source, include_str!("shim/shim.c"))?;
         let done = Command::new("cc")
-            .args(["-shared", "-fPIC", "-O2", "-o"])
+            .args(["-std=gnu23", "-shared", "-fPIC", "-O2", "-o"])
             .args([&library, &source])
             .arg("-ldl")
             .output()

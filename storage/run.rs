@@ -98,8 +98,9 @@ pub(crate) fn read_run(
 
 pub(crate) fn decode<T: DeserializeOwned>(key: &Key, bytes: &[u8]) -> Result<T, StoreError> {
     let contents = |why: String| corruption(key, RecordError::Contents(why));
+    // postcard displays only the outer variant. Its debug form has the cause too.
     let (value, rest) =
-        postcard::take_from_bytes(bytes).map_err(|error| contents(error.to_string()))?;
+        postcard::take_from_bytes(bytes).map_err(|error| contents(format!("{error:?}")))?;
     if rest.is_empty() {
         return Ok(value);
     }
@@ -108,21 +109,5 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &Key, bytes: &[u8]) -> Result<T, 
 
 /// Appends the encoding of `value` to `bytes`.
 pub(crate) fn encode<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<(), StoreError> {
-    struct Sink<'a>(&'a mut Vec<u8>);
-    impl postcard::ser_flavors::Flavor for Sink<'_> {
-        type Output = ();
-        fn try_extend(&mut self, data: &[u8]) -> postcard::Result<()> {
-            self.0.extend_from_slice(data);
-            Ok(())
-        }
-        fn try_push(&mut self, data: u8) -> postcard::Result<()> {
-            self.0.push(data);
-            Ok(())
-        }
-        fn finalize(self) -> postcard::Result<()> {
-            Ok(())
-        }
-    }
-    postcard::serialize_with_flavor(value, Sink(bytes))
-        .map_err(|error| StoreError::Encoding(error.to_string()))
+    postcard::to_extend(value, bytes).map_err(|error| StoreError::Encoding(error.to_string()))
 }

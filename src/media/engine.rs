@@ -28,7 +28,7 @@ use flotilla_model::media::Withheld;
 use flotilla_model::rate;
 use flotilla_model::rate::RateLimiter;
 use flotilla_model::track::Kind;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha12Rng;
 
 use crate::command::{Command, PeerId, PeerRole};

@@ -14,7 +14,7 @@
 pub(crate) mod adapter;
 
 use std::convert::Infallible;
-use std::io::BufWriter;
+use std::io::{self, BufWriter};
 
 use minicbor::encode::write::{Write, Writer};
 use minicbor::{Decode, Decoder, Encode};
@@ -150,13 +150,22 @@ pub fn encoded_len(value: &impl Encode<()>) -> usize {
 /// Returns the first 64 bits of the SHA-256 of a value's encoding.
 #[must_use]
 pub fn digest(value: &impl Encode<()>) -> u64 {
+    struct Hashing<'a>(&'a mut Sha256);
+    impl io::Write for Hashing<'_> {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.update(bytes);
+            Ok(bytes.len())
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
     let mut hasher = Sha256::new();
     // Buffer the encoder's small writes, because SHA-256 is faster on whole blocks. Dropping the
     // buffer flushes it.
-    drop(write(
-        value,
-        Writer::new(BufWriter::with_capacity(1024, &mut hasher)),
-    ));
+    let buffer = BufWriter::with_capacity(1024, Hashing(&mut hasher));
+    drop(write(value, Writer::new(buffer)));
     u64::from_be_bytes(
         *hasher
             .finalize()

@@ -57,7 +57,7 @@ impl Share {
         let grown = self
             .budget
             .used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
                 used.checked_add(bytes).filter(|used| *used <= max)
             });
         if grown.is_ok() {

@@ -287,7 +287,6 @@ impl Port {
     }
 
     /// Converts the port into a stream of connections for tonic.
-    #[must_use]
     pub fn into_incoming(self) -> BoxStream<'static, io::Result<Stream>> {
         Box::pin(futures_util::stream::unfold(self, async |mut port| {
             let connection = port.accept().await;

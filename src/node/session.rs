@@ -16,7 +16,7 @@ use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::session::{Joining, Session};
 use flotilla_signal::whip;
-use rand::RngCore as _;
+use rand::Rng as _;
 use tokio::sync::oneshot;
 
 use crate::audience::Audience;

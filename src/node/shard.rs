@@ -32,7 +32,7 @@ use flotilla_model::routing::shard_of;
 use flotilla_net::priority;
 use flotilla_net::udp::{SharedPort, Socket, Waker};
 use flotilla_signal::media::Target;
-use rand::RngCore as _;
+use rand::Rng as _;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 

@@ -258,6 +258,8 @@ impl WorkerSession {
                     proto::JobStatus::JsFailed => JobUpdate::Failed(
                         report.error[..report.error.floor_char_boundary(NAME_BYTES_MAX)].to_owned(),
                     ),
+                    // Only a server cancels a job.
+                    proto::JobStatus::JsCancelled => return vec![Step::Discard("unsupported")],
                 };
                 self.report(state, report.job_id.into(), update)
             }
@@ -268,6 +270,14 @@ impl WorkerSession {
                     .collect();
             }
             Some(Incoming::SimulateJob(request)) => Some(self.simulate(now, request)),
+            Some(Incoming::CreateJobToken(request)) => {
+                let refusal = proto::CreateJobTokenResponse {
+                    request_id: request.request_id,
+                    error: "this server does not sign tokens for jobs".to_owned(),
+                    ..Default::default()
+                };
+                Some(Step::Send(Box::new(Message::CreateJobToken(refusal))))
+            }
             Some(Incoming::Register(_)) | None => Some(Step::Discard("unsupported")),
         };
         step.into_iter().collect()
@@ -544,6 +554,34 @@ mod tests {
             origin: None,
         };
         state.apply(&entry).result.is_ok()
+    }
+
+    #[test]
+    fn request_for_a_job_token_gets_an_error() {
+        let from_worker = |message| proto::WorkerMessage {
+            message: Some(message),
+        };
+        let first = from_worker(Incoming::Register(Default::default()));
+        let mut session = WorkerSession::register(
+            "w1".into(),
+            &Claims::default(),
+            Arc::new(crate::fixture::config()),
+            first,
+        )
+        .expect("a valid registration");
+        let request = from_worker(Incoming::CreateJobToken(proto::CreateJobTokenRequest {
+            request_id: "7".into(),
+            ..Default::default()
+        }));
+        let steps = session.handle(UnixMillis(1), &State::default(), request);
+        let [Step::Send(reply)] = &steps[..] else {
+            panic!("{steps:?}");
+        };
+        let Message::CreateJobToken(reply) = &**reply else {
+            panic!("{reply:?}");
+        };
+        assert_eq!((&*reply.request_id, &*reply.token), ("7", ""));
+        assert!(!reply.error.is_empty());
     }
 
     #[test]

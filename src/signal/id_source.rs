@@ -31,10 +31,8 @@ impl IdSource {
     #[must_use]
     pub fn new(seed: [u8; 32]) -> Self {
         let mut state = [0u64; 4];
-        for (word, bytes) in state.iter_mut().zip(seed.chunks_exact(8)) {
-            *word = bytes
-                .iter()
-                .fold(0, |word, byte| (word << 8) | u64::from(*byte));
+        for (word, bytes) in state.iter_mut().zip(seed.as_chunks().0) {
+            *word = u64::from_be_bytes(*bytes);
         }
         if state == [0; 4] {
             // Replace an all-zero seed, because xoshiro256++ would then produce only zeros.

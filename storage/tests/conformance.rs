@@ -181,7 +181,7 @@ impl RaftSnapshotBuilder<Types> for Machine {
             last_log_id,
             last_membership,
         };
-        let bytes = postcard::to_allocvec(&meta).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(&meta).map_err(io::Error::other)?;
         self.session.snapshots().save(&bytes, &b"data"[..])?;
         Ok(SnapshotOf::<Types, Vec<u8>> {
             meta,
@@ -225,7 +225,7 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMetaOf<Types>,
         snapshot: Vec<u8>,
     ) -> io::Result<()> {
-        let bytes = postcard::to_allocvec(meta).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(meta).map_err(io::Error::other)?;
         self.session.snapshots().save(&bytes, &snapshot[..])?;
         let mut applied = self.applied.lock().expect("no test panicked");
         *applied = (meta.last_log_id, meta.last_membership.clone());

@@ -36,7 +36,7 @@ async fn publish(client: &Client) -> Result<String> {
     let (track, sender) = client.publish("speech", "audio/opus").await?;
     tokio::spawn(async move {
         let mut tick = tokio::time::interval(Duration::from_millis(20));
-        for count in 0_u32.. {
+        for count in 0..u32::MAX / 960 {
             tick.tick().await;
             let _ = sender.write(count * 960, false, Bytes::from(SPEECH)).await;
         }

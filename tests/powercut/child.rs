@@ -14,7 +14,7 @@ use flotilla_storage::fault::Plant;
 use flotilla_storage::probe::{Contents, Entry, Probe};
 use flotilla_storage::{Identity, Storage};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Names of the Raft groups that write to the store.
 pub(crate) const GROUPS: [&str; 2] = ["east", "west"];

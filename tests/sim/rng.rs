@@ -58,8 +58,8 @@ impl Rng {
     /// Returns 32 random bytes.
     pub fn seed(&mut self) -> [u8; 32] {
         let mut seed = [0; 32];
-        for part in seed.chunks_exact_mut(8) {
-            part.copy_from_slice(&self.next().to_le_bytes());
+        for part in seed.as_chunks_mut().0 {
+            *part = self.next().to_le_bytes();
         }
         seed
     }

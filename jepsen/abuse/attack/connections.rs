@@ -97,7 +97,7 @@ pub(super) async fn method_names(nodes: &[Target], time: Duration) -> Result<Vec
 
 /// Pipelines requests for unknown Twirp methods and discards the responses.
 async fn call_names(source: u32, port: SocketAddr, calls: Counter) {
-    for round in 0_u32.. {
+    for round in 0..u32::MAX {
         let Ok(stream) = connect(source, port).await else {
             tokio::time::sleep(TICK).await;
             continue;

@@ -264,9 +264,7 @@ fn large_offer() -> String {
              a=setup:actpass\r\na=mid:{mid}\r\na=recvonly\r\na=rtcp-mux\r\na=rtcp-rsize\r\n",
             formats.join(" ")
         );
-        for pair in types.chunks_exact(2) {
-            let codec = pair[0];
-            let repair = pair[1];
+        for &[codec, repair] in types.as_chunks().0 {
             let name = ["VP8", "VP9", "H264", "AV1"][codec as usize / 2 % 4];
             let _ = write!(
                 sdp,

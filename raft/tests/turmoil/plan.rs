@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The node that a fault targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

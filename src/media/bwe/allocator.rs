@@ -59,7 +59,7 @@ pub struct Demand {
     pub track: usize,
     settings: Settings,
     /// The layers to choose from, with rising bits per second. Never empty.
-    steps: SmallVec<[(VideoLayer, u64); 9]>,
+    steps: SmallVec<(VideoLayer, u64), 9>,
     /// Index into `steps`, or `None` while the track is paused.
     step: Option<usize>,
     /// The step before the allocation.
@@ -75,7 +75,7 @@ impl Demand {
         layers: impl Iterator<Item = (u8, Rates)>,
         current: Option<VideoLayer>,
     ) -> Option<Self> {
-        let mut steps = SmallVec::<[(VideoLayer, u64); 9]>::new();
+        let mut steps = SmallVec::<(VideoLayer, u64), 9>::new();
         for (nth, (spatial, rates)) in layers.enumerate() {
             // As in LiveKit, nine tenths of the requested frame rate suffice.
             let suffices = |fps: u8| {

@@ -40,10 +40,8 @@ pub fn parse(payload: &[u8]) -> Result<Blocks<'_>, Discard> {
         count += 1;
     }
     let (headers, mut rest) = payload.split_at(count * HEADER_LEN + LAST_HEADER_LEN);
-    for (index, header) in headers.chunks_exact(HEADER_LEN).enumerate() {
-        let [_, high, middle, low] = *header else {
-            break;
-        };
+    for (index, header) in headers.as_chunks::<HEADER_LEN>().0.iter().enumerate() {
+        let [_, high, middle, low] = *header;
         let ticks = u32::from(high) << 6 | u32::from(middle) >> 2;
         let len = usize::from(middle & 3) << 8 | usize::from(low);
         let (block, after) = rest.split_at_checked(len).ok_or(Discard::Truncated)?;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
 use flotilla_model::track::{Kind, Track as TrackInfo, TrackCodec};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use slab::Slab;
 

@@ -17,7 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 pub use checks::CheckMode;
 use checks::Checks;
@@ -55,7 +55,7 @@ const PWD_LEN: usize = 32;
 const ICE_CHARS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 impl Credentials {
-    fn random(shard: u16, rng: &mut (impl RngCore + ?Sized)) -> Self {
+    fn random(shard: u16, rng: &mut (impl Rng + ?Sized)) -> Self {
         let mut text = |len: usize| -> String {
             (0..len)
                 .map(|_| char::from(ICE_CHARS[rng.random_range(0..ICE_CHARS.len())]))
@@ -162,11 +162,7 @@ pub(super) struct IceAgent {
 }
 
 impl IceAgent {
-    pub(super) fn new(
-        shard: u16,
-        timeouts: IceTimeouts,
-        rng: &mut (impl RngCore + ?Sized),
-    ) -> Self {
+    pub(super) fn new(shard: u16, timeouts: IceTimeouts, rng: &mut (impl Rng + ?Sized)) -> Self {
         Self {
             shard,
             timeouts,
@@ -186,7 +182,7 @@ impl IceAgent {
     }
 
     /// Makes the agent send connectivity checks, and nominate if the client is controlled.
-    pub(super) fn enable_checks(&mut self, mode: CheckMode, rng: &mut (impl RngCore + ?Sized)) {
+    pub(super) fn enable_checks(&mut self, mode: CheckMode, rng: &mut (impl Rng + ?Sized)) {
         self.checks = Some(Box::new(Checks::new(mode, rng)));
     }
 
@@ -267,7 +263,7 @@ impl IceAgent {
 
     /// Starts an ICE restart by generating new credentials. The old credentials and candidate pair
     /// stay valid until the client nominates with the new credentials.
-    pub(super) fn restart(&mut self, now: Instant, rng: &mut (impl RngCore + ?Sized)) {
+    pub(super) fn restart(&mut self, now: Instant, rng: &mut (impl Rng + ?Sized)) {
         self.local.push_front(Credentials::random(self.shard, rng));
         while self.local.len() > GENERATIONS_MAX {
             self.retire_oldest();
@@ -554,10 +550,8 @@ pub fn candidate(index: usize, candidate: Candidate) -> String {
     let foundation = salt
         ^ match address.ip() {
             IpAddr::V4(ip) => u32::from(ip),
-            IpAddr::V6(ip) => ip.octets().chunks_exact(4).fold(1, |hash: u32, chunk| {
-                chunk.iter().fold(hash, |hash, byte| {
-                    hash.wrapping_mul(16_777_619) ^ u32::from(*byte)
-                })
+            IpAddr::V6(ip) => ip.octets().iter().fold(1, |hash: u32, byte| {
+                hash.wrapping_mul(16_777_619) ^ u32::from(*byte)
             }),
         };
     format!(

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::TrackSid;
 use flotilla_model::media::Quirks;
 use flotilla_model::track::Kind;
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 use crate::id::PeerRole;
 use crate::parameters::{ExtensionIds, ReceiveSection, SendSection};

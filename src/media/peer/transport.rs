@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_model::media::Channel;
 use flotilla_model::media::{CandidateProtocol, PathEvent};
-use rand::RngCore;
+use rand::Rng;
 
 use crate::backlog::Share;
 use crate::discard::Discard;
@@ -189,15 +189,11 @@ pub struct Transport {
 impl Transport {
     /// Creates a transport that waits for the client's connectivity checks.
     #[must_use]
-    pub fn new(config: &TransportConfig, rng: &mut (impl RngCore + ?Sized)) -> Self {
+    pub fn new(config: &TransportConfig, rng: &mut (impl Rng + ?Sized)) -> Self {
         Self::with_dtls(config, Dtls::new(config.certificate.clone()), rng)
     }
 
-    fn with_dtls(
-        config: &TransportConfig,
-        mut dtls: Dtls,
-        rng: &mut (impl RngCore + ?Sized),
-    ) -> Self {
+    fn with_dtls(config: &TransportConfig, mut dtls: Dtls, rng: &mut (impl Rng + ?Sized)) -> Self {
         dtls.rsa_bits_min = config.rsa_bits_min;
         dtls.has_false_start = config.takes_client_role;
         let mut ice = IceAgent::new(config.shard, config.timeouts, rng);
@@ -239,7 +235,7 @@ impl Transport {
         config: &TransportConfig,
         snapshot: &TransportSnapshot,
         skip: Skip,
-        rng: &mut (impl RngCore + ?Sized),
+        rng: &mut (impl Rng + ?Sized),
     ) -> Result<Self, Discard> {
         let state = snapshot.fields();
         let certificate = config.certificate.clone();
@@ -279,7 +275,7 @@ impl Transport {
         config: &TransportConfig,
         (snapshot, path): (&TransportSnapshot, &PathSnapshot),
         skip: Skip,
-        rng: &mut (impl RngCore + ?Sized),
+        rng: &mut (impl Rng + ?Sized),
     ) -> Result<Self, Discard> {
         let mut this = Self::import(now, config, snapshot, skip, rng)?;
         this.ice.restore(now, path);
@@ -437,7 +433,7 @@ impl Transport {
 
     /// Starts an ICE restart with new [`Transport::local_credentials`]. The old ones stay valid
     /// until the client switches, which emits [`TransportEvent::UfragRetired`].
-    pub fn restart_ice(&mut self, now: Instant, rng: &mut (impl RngCore + ?Sized)) {
+    pub fn restart_ice(&mut self, now: Instant, rng: &mut (impl Rng + ?Sized)) {
         self.ice.restart(now, rng);
         self.ignores_checks = false;
         if self.must_change_path() {

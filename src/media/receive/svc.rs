@@ -42,7 +42,7 @@ pub struct Part {
 }
 
 /// The result of splitting one packet.
-pub type Parts = SmallVec<[Part; SPATIAL_LAYERS_MAX]>;
+pub type Parts = SmallVec<Part, SPATIAL_LAYERS_MAX>;
 
 /// Missing packets, with the first number that each layer's stream keeps for them.
 struct Gap {

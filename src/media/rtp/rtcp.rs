@@ -327,7 +327,7 @@ pub struct NackPairs<'a>(&'a [u8]);
 impl NackPairs<'_> {
     /// Returns the requested sequence numbers.
     pub fn sequences(self) -> impl Iterator<Item = u16> {
-        self.0.chunks_exact(4).flat_map(|pair| {
+        self.0.as_chunks::<4>().0.iter().flat_map(|pair| {
             let first = u16::from_be_bytes([pair[0], pair[1]]);
             let mask = u32::from(u16::from_be_bytes([pair[2], pair[3]])) << 1 | 1;
             (0..=16)
@@ -489,7 +489,7 @@ impl<'a> Writer<'a> {
         body[0..4].copy_from_slice(&sender.to_be_bytes());
         body[4..8].copy_from_slice(&media.to_be_bytes());
         let mut rest = &sequences[..taken];
-        for pair in body[8..].chunks_exact_mut(4) {
+        for pair in body[8..].as_chunks_mut::<4>().0 {
             let (now, later) = rest.split_at(pair_len(rest));
             let mask = now[1..].iter().fold(0_u16, |mask, sequence| {
                 mask | 1 << (sequence.wrapping_sub(now[0]) - 1)
@@ -525,8 +525,8 @@ impl<'a> Writer<'a> {
         body[8..12].copy_from_slice(b"REMB");
         let packed = ((ssrcs.len() as u32) << 24) | (exponent << 18) | mantissa;
         body[12..16].copy_from_slice(&packed.to_be_bytes());
-        for (slot, ssrc) in body[16..].chunks_exact_mut(4).zip(ssrcs) {
-            slot.copy_from_slice(&ssrc.to_be_bytes());
+        for (slot, ssrc) in body[16..].as_chunks_mut().0.iter_mut().zip(ssrcs) {
+            *slot = ssrc.to_be_bytes();
         }
         true
     }
@@ -559,7 +559,7 @@ fn pair_len(sequences: &[u16]) -> usize {
 }
 
 fn write_blocks(body: &mut [u8], blocks: &[ReportBlock]) {
-    for (slot, block) in body.chunks_exact_mut(24).zip(blocks) {
+    for (slot, block) in body.as_chunks_mut::<24>().0.iter_mut().zip(blocks) {
         slot[0..4].copy_from_slice(&block.ssrc.to_be_bytes());
         slot[4..8].copy_from_slice(
             &block

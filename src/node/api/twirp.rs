@@ -24,7 +24,7 @@ use flotilla_signal::id_source::IdSource;
 use flotilla_signal::session::CommitError;
 use flotilla_signal::token::Claims;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use rand::RngCore as _;
+use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{sleep, timeout};
 

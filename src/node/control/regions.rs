@@ -217,12 +217,12 @@ struct Feed {
 
 impl Feed {
     async fn run(mut self, bootstrap_address: String) {
-        for attempt in 0_usize.. {
+        for is_first_choice in [true, false].into_iter().cycle() {
             let remote = &self.leader.remote;
             let state = remote.group.state();
             // The list of reachable nodes may be stale. Every other attempt therefore picks a
             // random node of the remote region.
-            let contact = if attempt % 2 == 0 {
+            let contact = if is_first_choice {
                 remote.reachable_nodes(&state, &self.region).next()
             } else {
                 None

@@ -55,6 +55,7 @@ fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError
             restart_policy: body.restart_policy,
             deployment: body.deployment,
             attributes: body.attributes,
+            thread_id: body.thread_id,
         }),
     };
     Selection { room, id }.propose(request, command)
@@ -141,11 +142,12 @@ impl Selection {
                 state: Some(proto::AgentDispatchState {
                     jobs: jobs.collect(),
                     created_at: nanos(dispatch.created_at),
-                    deleted_at: 0,
+                    ..Default::default()
                 }),
                 restart_policy: body.never_restarts.into(),
                 deployment: body.deployment.clone(),
                 attributes: body.attributes.clone().into_iter().collect(),
+                thread_id: String::new(),
             }
         });
         listed.collect()

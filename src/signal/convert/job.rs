@@ -61,7 +61,7 @@ pub(crate) fn job_info(
             updated_at: nanos(job.updated_at),
             participant_identity: job.identity.to_string(),
             worker_id: job.worker().map(ToString::to_string).unwrap_or_default(),
-            agent_id: String::new(),
+            ..proto::JobState::default()
         }),
         ..proto::Job::default()
     }

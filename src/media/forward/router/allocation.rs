@@ -99,7 +99,7 @@ impl Router {
             return;
         };
         let mut usage = Usage::default();
-        let mut demands = SmallVec::<[Demand; 2]>::new();
+        let mut demands = SmallVec::<Demand, 2>::new();
         for section in &peer.sections {
             let Some(&key) = self.by_sid.get(&section.track) else {
                 continue;

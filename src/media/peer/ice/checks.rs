@@ -12,7 +12,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::Credentials;
@@ -64,7 +64,7 @@ struct Pair {
 }
 
 impl Checks {
-    pub(super) fn new(mode: CheckMode, mut rng: &mut (impl RngCore + ?Sized)) -> Self {
+    pub(super) fn new(mode: CheckMode, mut rng: &mut (impl Rng + ?Sized)) -> Self {
         let mut rng = ChaCha8Rng::from_rng(&mut rng);
         Self {
             mode,

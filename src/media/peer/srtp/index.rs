@@ -1,7 +1,7 @@
 //! Sliding windows of SRTP packet indices, one per SSRC (RFC 3711 §3.3.1-3.3.2). The receiver uses
 //! them for replay protection, and the sender to prevent nonce reuse.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 /// Size of the replay window in packets: two seconds at 5 Mbit/s. Without RTX, a retransmission
 /// reuses its original packet index, so older packets cannot be retransmitted.
@@ -115,9 +115,9 @@ const INLINE: usize = 2;
 /// A map from SSRC to densely stored values. Its open-addressing index has a power-of-two size and
 /// is at most half full. A lookup usually takes one multiplication and one probe.
 pub(super) struct Streams<V> {
-    values: SmallVec<[Stream<V>; INLINE]>,
+    values: SmallVec<Stream<V>, INLINE>,
     /// Each slot holds an SSRC and its 1-based index into `values`. Index 0 marks an empty slot.
-    slots: SmallVec<[(u32, u32); 2 * INLINE]>,
+    slots: SmallVec<(u32, u32), { 2 * INLINE }>,
     max: usize,
     /// A logical clock for LRU eviction, incremented by each `touch`.
     clock: u64,
@@ -133,7 +133,7 @@ impl<V: Default> Streams<V> {
     pub(super) fn new(max: usize) -> Self {
         Self {
             values: SmallVec::new(),
-            slots: smallvec![(0, 0); 2 * INLINE],
+            slots: SmallVec::from([(0, 0); 2 * INLINE]),
             max,
             clock: 0,
         }
@@ -211,7 +211,7 @@ impl<V: Default> Streams<V> {
             value: V::default(),
         });
         if self.values.len() * 2 > self.slots.len() {
-            self.slots = smallvec![(0, 0); self.slots.len() * 2];
+            self.slots = vec![(0, 0); self.slots.len() * 2].into();
             self.index_all();
         } else {
             self.index_one(self.values.len() - 1);
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn anti_replay_window_rejects_only_duplicates_and_packets_older_than_the_window() {
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(7);
         let mut window = Window::default();
         let mut seen = std::collections::HashSet::new();

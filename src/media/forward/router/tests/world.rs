@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
 use flotilla_model::track::Track as TrackInfo;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::clients::{Publisher, Subscriber};

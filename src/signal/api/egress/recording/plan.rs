@@ -284,19 +284,24 @@ impl Plan {
 }
 
 fn only_track(media: proto::MediaSource) -> Option<String> {
+    if media.data.is_some() {
+        return None;
+    }
     let audio = media.audio.unwrap_or_default();
     match (&media.video, &audio.routes[..], audio.capture_all) {
-        (Some(proto::media_source::Video::VideoTrackId(track)), [], false)
-        | (
+        (Some(proto::media_source::Video::VideoTrackId(track)), [], false) => Some(track.clone()),
+        (
             None,
             [
                 proto::AudioRoute {
                     channel: 0,
+                    exclude: false,
+                    track_name,
                     r#match: Some(proto::audio_route::Match::TrackId(track)),
                 },
             ],
             false,
-        ) => Some(track.clone()),
+        ) if track_name.is_empty() => Some(track.clone()),
         _ => None,
     }
 }
@@ -368,6 +373,23 @@ mod tests {
             store(json!({"s3": {"bucket": "calls", "endpoint": "https://a.test", "secret": "s"}}));
         assert_eq!(theirs.map(|store| store.secret).as_deref(), Some("s"));
         assert!(!format!("{config:?}").contains("operator"));
+    }
+
+    #[test]
+    fn nodes_copy_no_track_that_its_route_excludes_or_narrows() {
+        let route =
+            |field: &str, value: Value| json!({"routes": [{"track_id": "a", field: value}]});
+        for (media, is_taken) in [
+            (json!({"audio": route("exclude", json!(false))}), true),
+            (json!({"audio": route("exclude", json!(true))}), false),
+            (json!({"audio": route("track_name", json!("mic"))}), false),
+            (json!({"video_track_id": "v", "data": {}}), false),
+        ] {
+            let request =
+                json!({"media": media, "preset": "PASSTHROUGH", "outputs": [{"file": {}}]});
+            let taken = content(json!({"egress": request}));
+            assert_eq!(taken.is_ok(), is_taken, "{request}");
+        }
     }
 
     #[test]
