@@ -1,12 +1,12 @@
 # Build from the repository's root: docker build --file deploy/Dockerfile --tag flotilla:0.2.0 .
 
-FROM node:22-bookworm-slim AS page
+FROM node:26-bookworm-slim AS page
 WORKDIR /source/src/console
 COPY src/console .
 COPY src/node/proto/admin.proto ../node/proto/
 RUN npm ci && npm run build
 
-FROM rust:1.95-bookworm AS program
+FROM rust:1.100-bookworm AS program
 WORKDIR /source
 COPY . .
 COPY --from=page /source/src/console/dist src/console/dist

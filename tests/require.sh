@@ -13,7 +13,7 @@ fail() {
 
 # usage: at_least NAME MINIMUM URL VERSION-COMMAND...
 at_least() {
-  local name=$1 minimum=$2 url=$3
+  local name=$1 minimum=$2 url=$3 version
   version=$("${@:4}" 2>/dev/null | grep -oE '[0-9]+(\.[0-9]+)+' | head -n 1)
   printf '%s\n' "$minimum" "${version:-0}" | sort -t . -k 1,1n -k 2,2n -k 3,3n -C ||
     fail "$name $minimum or newer is required, found ${version:-none} (see $url)"
@@ -28,17 +28,15 @@ for tool; do
     command -v cc >/dev/null || fail "a C compiler is required (Debian: apt install build-essential; macOS: xcode-select --install)"
     ;;
   node)
-    at_least Node.js 20.19 https://nodejs.org node --version || continue
-    # Vite supports neither Node.js 21 nor the early releases of 22.
-    [[ $version == 20.* ]] || at_least Node.js 22.12 https://nodejs.org node --version || continue
+    at_least Node.js 26 https://nodejs.org node --version || continue
     command -v npm >/dev/null || fail "npm is required (see https://nodejs.org)"
     ;;
   python)
-    at_least Python 3.11 https://www.python.org python3 --version || continue
+    at_least Python "$(<.python-version)" https://www.python.org python3 --version || continue
     python3 -c 'import ensurepip, venv' 2>/dev/null ||
       fail "Python's venv module is required (Debian: apt install python3-venv)"
     ;;
-  go) at_least Go 1.26 https://go.dev/dl go version ;;
+  go) at_least Go 1.27 https://go.dev/dl go version ;;
   root) [[ $system == Linux && $EUID == 0 ]] || fail "this target needs root on Linux; \`make test\` runs without it" ;;
   *) fail "unknown prerequisite: $tool" ;;
   esac

@@ -13,6 +13,8 @@ cd "$(dirname "$0")/.."
 venv=tests/interop/.venv
 python=tests/interop/python
 js=tests/interop/js
+# LiveKit's agents depend on livekit-blingfire, which has no build for Python 3.15 yet. The other tests also run on newer versions.
+interpreter=$(command -v "python$(<.python-version)" || echo python3)
 policy=/usr/sbin/policy-rc.d
 backup=$policy.before-flotilla
 
@@ -60,12 +62,12 @@ npm_install() {
 }
 
 install_python_sdk() {
-  cmp -s "$python/requirements.txt" "$venv/requirements.txt" && return
+  cat .python-version "$python/requirements.txt" | cmp -s - "$venv/installed" && return
   echo "installing $(xargs <"$python/requirements.txt") into $venv"
   rm -rf "$venv"
-  python3 -m venv "$venv"
+  "$interpreter" -m venv "$venv"
   pip_install "$venv" -r "$python/requirements.txt"
-  cp "$python/requirements.txt" "$venv"
+  cat .python-version "$python/requirements.txt" >"$venv/installed"
 }
 
 install_other_sdks() {
@@ -73,7 +75,7 @@ install_other_sdks() {
     echo "installing $(cat "$python"/{oldest,agents}.txt | xargs) into $venv"
     rm -rf "$venv"/{oldest,agents}
     pip_install "$venv" --no-deps --target "$venv/oldest" -r "$python/oldest.txt"
-    python3 -m venv --without-pip "$venv/agents"
+    "$interpreter" -m venv --without-pip "$venv/agents"
     pip_install "$venv/agents" --no-compile -r "$python/agents.txt"
     cat "$python"/{oldest,agents}.txt >"$venv/others.txt"
   fi
@@ -112,7 +114,7 @@ install_applications() {
     cmp -s "$python/$name.txt" "$venv/$name/installed" && continue
     echo "installing $(xargs <"$python/$name.txt") into $venv/$name"
     rm -rf "${venv:?}/$name"
-    python3 -m venv --without-pip "$venv/$name"
+    "$interpreter" -m venv --without-pip "$venv/$name"
     pip_install "$venv/$name" --no-compile -r "$python/$name.txt"
     cp "$python/$name.txt" "$venv/$name/installed"
   done

@@ -21,11 +21,11 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
+          python-version-file: .python-version
+      - run: rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: make lint
       - run: make test
@@ -35,19 +35,21 @@ jobs:
     timeout-minutes: 90
     # The tests need Debian's browsers, network namespaces, loop devices and IPv6.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-trixie
       options: --privileged --init --shm-size 2g --volume /dev:/dev --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-go@v6
         with:
           go-version-file: tests/interop/go/go.mod
           cache-dependency-path: tests/interop/go/go.sum
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install -y python3-venv
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: Swatinem/rust-cache@v2
       - run: make test-system
       - uses: actions/upload-artifact@v4
@@ -65,11 +67,11 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+          python-version-file: .python-version
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: make program
       - run: |

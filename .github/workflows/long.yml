@@ -15,20 +15,22 @@ jobs:
     timeout-minutes: 360
     # The tests need Debian's browsers, network namespaces, loop devices and IPv6.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-trixie
       options: --privileged --init --shm-size 2g --volume /dev:/dev --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: actions/setup-go@v6
         with:
           go-version-file: tests/interop/go/go.mod
           cache-dependency-path: tests/interop/go/go.sum
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install -y python3-venv
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: Swatinem/rust-cache@v2
       - run: make test-long
       - uses: actions/upload-artifact@v4

@@ -13,12 +13,12 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The programs then run with the glibc of Debian 12.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - run: grep -qxF "version = \"$GITHUB_REF_NAME\"" Cargo.toml
       - run: make package
       - uses: actions/upload-artifact@v4

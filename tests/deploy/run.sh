@@ -74,7 +74,7 @@ if [[ $parts == *chart* && ! -d $cache/kube ]]; then
   micromamba create --yes --quiet --prefix "$cache/kube" --override-channels --channel conda-forge \
     kubernetes-{server,node,client}=1.34.3 kubernetes-helm etcd coredns
 fi
-cc -shared -fPIC -o "$cache/images/cores.so" "$here/cores.c"
+cc -std=gnu23 -shared -fPIC -o "$cache/images/cores.so" "$here/cores.c"
 
 # The machines run in one new control group without controllers.
 group=$(findmnt -nft cgroup2 -o TARGET)$(sed -n 's/^0:://p' /proc/self/cgroup)/flotilla-deploy-$$

@@ -24,7 +24,7 @@ export class Network {
   /** Compiles and starts the shaper. */
   static async start() {
     const source = fileURLToPath(new URL('shaper.c', import.meta.url));
-    execFileSync('cc', ['-O2', '-o', `${temporary}/shaper`, source, '-lm']);
+    execFileSync('cc', ['-std=gnu23', '-O2', '-o', `${temporary}/shaper`, source, '-lm']);
     const network = new Network();
     network.#shaper = startProcess(`${temporary}/shaper`, [], { stdio: ['pipe', 'pipe', 'inherit'] });
     network.#answers = readline.createInterface({ input: network.#shaper.stdout })[Symbol.asyncIterator]();

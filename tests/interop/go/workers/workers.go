@@ -19,6 +19,7 @@ import (
 	"github.com/livekit/protocol/sip"
 	"github.com/livekit/protocol/utils/guid"
 	"github.com/livekit/psrpc"
+	"github.com/livekit/psrpc/pkg/bus/redisbus"
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/logging"
 	"google.golang.org/protobuf/proto"
@@ -52,7 +53,7 @@ func newWorker(through []int) *worker {
 	}
 	connection := redis.NewUniversalClient(options)
 	check(connection.Ping(background).Err())
-	w.bus = psrpc.NewRedisMessageBus(connection)
+	w.bus = redisbus.New(connection)
 	w.io = must(rpc.NewIOInfoClient(w.bus))
 	return w
 }
