@@ -190,9 +190,9 @@ def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
                     assert not worker.events("resume failed")
                     assert await answered(anna, worker) == job and not anna.named("participant_disconnected")
                     listed = await listed_job(server, name, agent.JS_RUNNING)
-                    # Only the Python framework claims its jobs with `migrate_job`.
+                    # Both frameworks claim their jobs with `migrate_job`.
                     is_claimed = listed.state.worker_id != former.state.worker_id
-                    assert (listed.id, is_claimed) == (job["job"], framework == "python")
+                    assert (listed.id, is_claimed) == (job["job"], True)
                     await server.agent_dispatch.delete_dispatch(dispatch.id, name)
                     await until(lambda: worker.events("ended", name), 30, "the job ends with its dispatch")
                     assert not await server.agent_dispatch.list_dispatch(name)

@@ -65,8 +65,8 @@ def test_metadata_update_requires_can_update_own_metadata(cluster, room):
         two = Client(cluster.url(2), room, "two")
         async with together(one, two):
             await until(lambda: "one" in two.room.remote_participants, 5, "one is known")
-            # The Python SDK does not report the refusal, so the test checks the other participant's view.
-            await one.room.local_participant.set_metadata("captain")
+            with pytest.raises(rtc.participant.ParticipantError, match="NotAllowed"):
+                await one.room.local_participant.set_metadata("captain")
             publication = await one.publish_tone(440)
             seen = two.room.remote_participants["one"]
             await until(lambda: publication.sid in seen.track_publications, 10, "a later change")
