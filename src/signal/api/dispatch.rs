@@ -55,7 +55,7 @@ fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError
             restart_policy: body.restart_policy,
             deployment: body.deployment,
             attributes: body.attributes,
-            thread_id: body.thread_id,
+            ..Default::default()
         }),
     };
     Selection { room, id }.propose(request, command)

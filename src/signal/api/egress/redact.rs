@@ -37,7 +37,7 @@ fn redact_field(message: &str, field: &str, value: &mut Value) {
             ) => *text = format!("{{{field}}}"),
             (_, "assume_role_external_id") => *text = "{external_id}".to_owned(),
             ("StreamOutput", "urls")
-            | ("StreamInfo" | "ProxyConfig", "url")
+            | ("StreamInfo" | "StreamDestination" | "ProxyConfig", "url")
             | (_, "websocket_url") => *text = url(text),
             (_, "error") => {
                 let redact = |word: &str| {
@@ -145,6 +145,16 @@ mod tests {
             egress(&failed).error,
             "rtmp://tv.test/live/{abc...xyz} is down"
         );
+    }
+
+    #[test]
+    fn stream_destination_loses_its_key() {
+        let info = |key: &str| {
+            let destination = json!({"id": "a", "url": format!("rtmp://tv.test/live/{key}")});
+            let request = json!({"web": {"stream_outputs": [{"destinations": [destination]}]}});
+            crate::json::from_value::<EgressInfo>(request).expect("valid")
+        };
+        assert_eq!(egress(&info("abcdefghxyz")), info("{abc...xyz}"));
     }
 
     #[test]

@@ -122,6 +122,9 @@ pub(super) fn update_media(
 pub(super) fn merge_media(layers: [(Option<SipMediaConfig>, i32); 2]) -> SipMediaConfig {
     let mut merged = SipMediaConfig::default();
     for (at, (media, encryption)) in layers.into_iter().enumerate() {
+        if let Some(media) = &media {
+            merged.drop_audio_during_dtmf = media.drop_audio_during_dtmf;
+        }
         let media = media.unwrap_or_default();
         merged.encryption = media
             .encryption
@@ -135,6 +138,15 @@ pub(super) fn merge_media(layers: [(Option<SipMediaConfig>, i32); 2]) -> SipMedi
         }
     }
     merged
+}
+
+/// Returns the `SIPDialtone` of a call. The deprecated flag `play_dialtone` selects the ETSI tone if none is `named`.
+pub(super) fn dialtone(named: i32, is_requested: bool) -> i32 {
+    if named == 0 && is_requested {
+        livekit_protocol::SipDialtone::Etsi.into()
+    } else {
+        named
+    }
 }
 
 pub(super) fn check_media(media: Option<&SipMediaConfig>) -> Result<(), ApiError> {
@@ -209,4 +221,38 @@ pub(super) fn is_token(text: &str) -> bool {
 
 pub(super) fn is_one_line(text: &str) -> bool {
     !text.contains(|letter: char| letter.is_ascii_control() && letter != '\t')
+}
+
+#[cfg(test)]
+mod tests {
+    use livekit_protocol::SipDialtone::{Disabled, Etsi, Us};
+
+    use super::*;
+
+    #[test]
+    fn named_dialtone_overrides_the_deprecated_flag() {
+        for (named, is_requested, played) in [
+            (Disabled, false, Disabled),
+            (Disabled, true, Etsi),
+            (Us, false, Us),
+            (Us, true, Us),
+        ] {
+            assert_eq!(dialtone(named.into(), is_requested), played as i32);
+        }
+    }
+
+    #[test]
+    fn last_layer_with_media_decides_on_audio_during_dtmf() {
+        let layer = |drops: Option<bool>| {
+            let media = drops.map(|drop_audio_during_dtmf| SipMediaConfig {
+                drop_audio_during_dtmf,
+                ..Default::default()
+            });
+            (media, 0)
+        };
+        let drops = |layers: [_; 2]| merge_media(layers.map(layer)).drop_audio_during_dtmf;
+        assert!(drops([Some(true), None]));
+        assert!(drops([None, Some(true)]));
+        assert!(!drops([Some(true), Some(false)]));
+    }
 }

@@ -11,7 +11,7 @@ use flotilla_model::operation::{Operation, Stage};
 use livekit_protocol as proto;
 use prost::Message;
 
-use super::field::{check_headers, check_media, is_one_line, is_token, merge_media};
+use super::field::{check_headers, check_media, dialtone, is_one_line, is_token, merge_media};
 use super::inbound::{CALL_ID, Parties};
 use super::record::check_outbound;
 use super::{OutboundTrunk, find, read_with};
@@ -170,6 +170,7 @@ fn worker_request(
         (trunk.media, trunk.media_encryption),
         (body.media, body.media_encryption),
     ]);
+    let dialtone = dialtone(body.dialtone, body.play_dialtone || body.play_ringtone);
     rpc::InternalCreateSipParticipantRequest {
         sip_call_id: parties.call_id.clone(),
         number: parties.local.clone(),
@@ -188,7 +189,8 @@ fn worker_request(
         } else {
             body.include_headers
         },
-        play_dialtone: body.play_dialtone || body.play_ringtone,
+        dialtone,
+        play_dialtone: dialtone != 0,
         enabled_features: Vec::from_iter(
             body.krisp_enabled
                 .then_some(proto::SipFeature::KrispEnabled.into()),
@@ -263,10 +265,12 @@ pub(super) fn transfer(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Cal
             None => return Err(ApiError::rejected(&Rejection::ParticipantNotFound)),
         };
         let address = Address::new("SIPInternal", "TransferSIPParticipant", &sip_call_id);
+        let dialtone = dialtone(body.dialtone, body.play_dialtone);
         let body = rpc::InternalTransferSipParticipantRequest {
             sip_call_id,
             transfer_to,
-            play_dialtone: body.play_dialtone,
+            dialtone,
+            play_dialtone: dialtone != 0,
             headers: body.headers,
             ringing_timeout: Some(timeout.into()),
             ..Default::default()
