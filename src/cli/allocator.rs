@@ -81,18 +81,6 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// Disables transparent huge pages unless `MIMALLOC_ALLOW_THP` is set. Partly used 2 MB pages would
-/// make up most of an idle node's memory.
-pub(crate) fn use_small_pages() {
-    #[cfg(target_os = "linux")]
-    if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {
-        let yes: libc::c_ulong = 1;
-        let unused: libc::c_ulong = 0;
-        // SAFETY: this `prctl` call takes no pointers and only changes the page size policy.
-        unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, yes, unused, unused, unused) };
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,8 +104,14 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
+    fn transparent_huge_pages_are_off() {
+        let status = std::fs::read_to_string("/proc/self/status").expect("procfs is mounted");
+        assert!(status.contains("THP_enabled:\t0"), "{status}");
+    }
+
+    #[test]
     fn large_zeroed_allocation_uses_no_physical_memory() {
-        use_small_pages();
         let mut zeros = std::hint::black_box(vec![0_u8; MAPPED_MIN]);
         let mut resident = [0; MAPPED_MIN / PAGE];
         // SAFETY: `mincore` writes one byte per page of `zeros`, and `resident` has that length.

@@ -6,7 +6,7 @@ mod demo;
 
 use std::process::ExitCode;
 
-use allocator::{Allocator, use_small_pages};
+use allocator::Allocator;
 
 /// The global allocator, based on mimalloc. Allocation speed matters, because each Raft commit
 /// allocates hundreds of times per node. See `docs/adr/2026-11-24-mimalloc.md`.
@@ -17,7 +17,6 @@ static ALLOCATOR: Allocator = Allocator;
 const EX_CONFIG: u8 = 78;
 
 fn main() -> ExitCode {
-    use_small_pages();
     match commands::run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

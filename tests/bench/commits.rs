@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 
-use crate::allocator::{Allocator, use_small_pages};
+use crate::allocator::Allocator;
 use crate::cluster::{Cluster, Kind};
 use crate::measure::{Figures, Ratios, median, run};
 
@@ -72,10 +72,13 @@ enum Role {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    // Disable huge pages only in Flotilla's node processes. If the benchmark process disabled them,
-    // its etcd children would inherit the setting.
-    if arguments.role.is_some() {
-        use_small_pages();
+    // mimalloc disables huge pages for the process, and etcd would inherit that setting.
+    #[cfg(target_os = "linux")]
+    #[expect(unsafe_code, reason = "std has no call for this setting")]
+    if arguments.role.is_none() {
+        let no: libc::c_ulong = 0;
+        // SAFETY: this `prctl` call takes no pointers and only changes the page size policy.
+        unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, no, no, no, no) };
     }
     tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
