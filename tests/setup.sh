@@ -14,7 +14,8 @@ venv=tests/interop/.venv
 python=tests/interop/python
 js=tests/interop/js
 # LiveKit's agents depend on livekit-blingfire, which has no build for Python 3.15 yet. The other tests also run on newer versions.
-interpreter=$(command -v "python$(<.python-version)" || echo python3)
+interpreter=python$(<.python-version)
+"$interpreter" --version &>/dev/null || interpreter=python3
 policy=/usr/sbin/policy-rc.d
 backup=$policy.before-flotilla
 
@@ -72,6 +73,10 @@ install_python_sdk() {
 
 install_other_sdks() {
   if ! cat "$python"/{oldest,agents}.txt | cmp -s - "$venv/others.txt"; then
+    if [[ $("$interpreter" --version) != "Python $(<.python-version)."* ]]; then
+      echo "error: LiveKit's agents need Python $(<.python-version), and python$(<.python-version) is not installed" >&2
+      exit 1
+    fi
     echo "installing $(cat "$python"/{oldest,agents}.txt | xargs) into $venv"
     rm -rf "$venv"/{oldest,agents}
     pip_install "$venv" --no-deps --target "$venv/oldest" -r "$python/oldest.txt"
@@ -79,7 +84,7 @@ install_other_sdks() {
     pip_install "$venv/agents" --no-compile -r "$python/agents.txt"
     cat "$python"/{oldest,agents}.txt >"$venv/others.txt"
   fi
-  # `@livekit/agents` has its own package, because it needs another version of `@livekit/rtc-node`.
+  # `@livekit/agents` has its own package, so that it cannot change the versions that other tests use.
   npm_install "$js"
   npm_install "$js/agents"
 }

@@ -190,7 +190,7 @@ class Audio:
 
     def __init__(self, path):
         with av.open(str(path)) as file:
-            assert pathlib.Path(path).suffix[1:] in file.format.name and file.streams.audio[0].rate == SAMPLE_RATE
+            assert pathlib.Path(path).suffix[1:] in file.format.name and file.streams.audio[0].cctx.rate == SAMPLE_RATE
             self.channels = numpy.concatenate([frame.to_ndarray() for frame in file.decode(audio=0)], axis=1)
             self.seconds = self.channels.shape[1] / SAMPLE_RATE
             assert abs(file.duration / av.time_base - self.seconds) < 0.05, (file.duration, self.seconds)
