@@ -213,18 +213,22 @@ pub fn candidates(
 
 /// Whether resumes should avoid their `home`, which has lost its lease and has asked its clients to resume elsewhere.
 ///
-/// An overloaded home would take seconds to decline each resume. If no peer is spare, the cause is rather the region's.
+/// A home that lacks CPU time would take seconds to decline each resume. If no peer is spare, the cause is rather the region's.
 pub fn is_avoided(
     state: &State,
     home: NodeId,
     pressure_of: impl Fn(NodeId) -> Option<Pressure>,
 ) -> bool {
-    let is_overloaded = |own: Pressure| own.percent >= OVERLOADED && own.cause == Cause::Media;
-    pressure_of(home).is_some_and(is_overloaded) && has_spare_peer(state, home, pressure_of)
+    pressure_of(home).is_some_and(lacks_cpu) && has_spare_peer(state, home, pressure_of)
+}
+
+/// A starved node's pressure alternates between these two causes.
+fn lacks_cpu(own: Pressure) -> bool {
+    own.percent >= FULL && matches!(own.cause, Cause::Media | Cause::CpuLimit)
 }
 
 /// Whether `node` should get no clients from a load balancer, because it lacks CPU time even without load.
-/// It `has_load` with any session, or under a flood.
+/// It `has_load` with any session, or by [`crate::pressure::Gauge::has_load`].
 ///
 /// It would pass them on, but take seconds for that. `reported` is each node's last pressure: a starved node hears
 /// its peers so late that they often look unreachable. The node with the lowest pressure is never starved.
@@ -234,8 +238,6 @@ pub fn is_starved(
     has_load: bool,
     reported: impl Fn(NodeId) -> Option<Pressure>,
 ) -> bool {
-    let lacks_cpu =
-        |own: Pressure| own.percent >= FULL && matches!(own.cause, Cause::Media | Cause::CpuLimit);
     !has_load && reported(node).is_some_and(lacks_cpu) && has_spare_peer(state, node, reported)
 }
 
@@ -403,12 +405,13 @@ mod tests {
     }
 
     #[test]
-    fn resume_through_a_peer_avoids_only_an_overloaded_home_beside_a_spare_peer() {
+    fn resume_through_a_peer_avoids_only_a_home_without_cpu_time_beside_a_spare_peer() {
         let state = region(&[1, 1]);
         for (percent, cause, peers, stays) in [
             (OVERLOADED, Cause::Media, SPARE - 1, false),
             (OVERLOADED, Cause::Media, SPARE, true),
-            (OVERLOADED - 1, Cause::Media, 0, true),
+            (FULL, Cause::CpuLimit, 0, false),
+            (FULL - 1, Cause::Media, 0, true),
             // All nodes report this without a quorum.
             (100, Cause::Commits, 0, true),
         ] {

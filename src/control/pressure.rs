@@ -44,6 +44,12 @@ const SAMPLES: usize = 10;
 const SESSION_WAIT: [(u64, u32); 2] = [(0, 0), (250, FULL)];
 /// Period over which the byte rate is averaged, as in LiveKit.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
+/// A process that uses more microseconds of CPU time a second has load. An idle node uses less than half of that.
+const IDLE_CPU_MAX: u64 = 20_000;
+/// The window of that rate.
+const IDLE_WINDOW: Duration = Duration::from_secs(2);
+/// Load can show in the pressure for this long after its end. A node without sessions reads its quota only every 5 s.
+const LOAD_LINGERS: Duration = Duration::from_secs(10);
 /// Free bytes of a memory limit at which a node is full, unless a fifth of the limit is less.
 const MEMORY_RESERVE: u64 = 256 << 20;
 /// Free bytes of the disk at which a node is full. The changes of running calls need them.
@@ -240,6 +246,8 @@ pub struct Sample {
     pub commits_percent: u32,
     /// See [`sickness::Sickness::update`].
     pub sickness: Option<Pressure>,
+    /// The CPU time that the process has used since its start.
+    pub cpu_time: Duration,
 }
 
 /// Combines a node's measurements into its pressure.
@@ -254,6 +262,9 @@ pub struct Gauge {
     bytes: Rate,
     /// The share of `limit.num_tracks` or `limit.bytes_per_sec`.
     traffic_percent: u32,
+    cpu_time: Rate,
+    /// When the process last used more than [`IDLE_CPU_MAX`].
+    loaded_at: Option<Instant>,
 }
 
 impl Gauge {
@@ -268,6 +279,8 @@ impl Gauge {
             quota: Quota::default(),
             bytes: Rate::default(),
             traffic_percent: 0,
+            cpu_time: Rate::default(),
+            loaded_at: None,
         }
     }
 
@@ -283,6 +296,10 @@ impl Gauge {
             let wait = sample.session_wait.as_millis() as u64;
             self.session_waits.push(scale(wait, &SESSION_WAIT));
         }
+        let cpu_time = sample.cpu_time.as_micros() as u64;
+        if self.cpu_time.sample(now, cpu_time, IDLE_WINDOW) > IDLE_CPU_MAX {
+            self.loaded_at = Some(now);
+        }
         let sessions = share(sample.sessions as u64, self.limits.sessions);
         self.set(Cause::Media, sample.shard_percent);
         self.set(Cause::Sessions, self.session_waits.get());
@@ -292,6 +309,12 @@ impl Gauge {
             let sickness = sample.sickness.filter(|one| one.cause == cause);
             self.set(cause, sickness.map_or(0, |one| one.percent));
         }
+    }
+
+    /// Whether the process has lately used so much CPU time that requests or a flood may be the cause of its pressure.
+    #[must_use]
+    pub fn has_load(&self, now: Instant) -> bool {
+        self.loaded_at.is_some_and(|at| now < at + LOAD_LINGERS)
     }
 
     /// Records what the operating system reports.

@@ -68,6 +68,7 @@ pub struct Shedder {
     /// When rooms last paused or continued.
     changed_at: Instant,
     lowest_layers_until: Option<Instant>,
+    /// Whether the thread has so little traffic that neither a room nor a flood can be the cause of an overload.
     is_light: bool,
 }
 
@@ -124,7 +125,9 @@ impl Shedder {
         }
         self.lowest_layers_until.take_if(|until| *until <= now);
         let per_second = |count| count as f64 / elapsed.max(INTERVAL).as_secs_f64();
-        self.is_light = per_second(datagrams) <= LIGHT_TRAFFIC;
+        // The thread sends nothing for a paused room, but its cost shows what the next node would send.
+        let cost: f64 = self.rooms.values().map(|room| room.cost).sum();
+        self.is_light = per_second(datagrams).max(cost) <= LIGHT_TRAFFIC;
         if is_failing {
             self.pause(now, per_second(datagrams.saturating_sub(late)));
         } else if percent < PAUSING && now >= self.changed_at + PAUSE.0 {
@@ -181,12 +184,6 @@ impl Shedder {
         self.lowest_layers_until.is_some()
     }
 
-    /// Whether the thread has so little traffic that neither a room nor a flood can be the cause of an overload.
-    #[must_use]
-    pub const fn is_light(&self) -> bool {
-        self.is_light
-    }
-
     /// Whether the thread discards this room's media.
     #[must_use]
     pub fn is_paused(&self, room: &RoomName) -> bool {
@@ -206,7 +203,7 @@ impl Shedder {
 
     /// Returns the rooms that should move at the pressure `percent`: the paused ones, and then the newest.
     /// A room with most of the load stays, because it would overload the next node too.
-    /// That does not apply to a [light](Self::is_light) load.
+    /// That does not apply to a light load.
     #[must_use]
     pub fn rooms_to_move(&self, percent: u32) -> Vec<RoomName> {
         let total: f64 = self.rooms.values().map(|room| room.cost).sum();

@@ -392,6 +392,57 @@ fn room_with_most_of_the_load_moves_only_without_any_flood() {
 }
 
 #[test]
+fn paused_room_with_many_listeners_is_no_light_load() {
+    let now = Instant::now();
+    let room = RoomName::from("lecture");
+    for (sessions, moves) in [(2, true), (150, false)] {
+        let mut shedder = Shedder::new(now);
+        let datagrams = 150;
+        let traffic = HashMap::from([(
+            &room,
+            Traffic {
+                datagrams,
+                sessions,
+            },
+        )]);
+        shedder.update(
+            now + INTERVAL,
+            (OVERLOADED, false),
+            &traffic,
+            (datagrams.into(), 0),
+        );
+        assert_eq!(!shedder.rooms_to_move(OVERLOADED).is_empty(), moves);
+    }
+}
+
+#[test]
+fn any_work_counts_as_load_until_the_pressure_no_longer_shows_it() {
+    let mut now = Instant::now();
+    let mut gauge = Gauge::new(now, LIMITS);
+    let mut cpu_time = Duration::ZERO;
+    // Each step has its seconds, and the milliseconds of CPU time in each.
+    for (seconds, used, expected) in [
+        (5, 10, false),
+        (1, 150, true),
+        (10, 10, true),
+        (2, 10, false),
+    ] {
+        for _ in 0..seconds {
+            now += 1000 * MS;
+            cpu_time += used * MS;
+            gauge.sample(
+                now,
+                Sample {
+                    cpu_time,
+                    ..Sample::default()
+                },
+            );
+        }
+        assert_eq!(gauge.has_load(now), expected, "{seconds} s at {used} ms");
+    }
+}
+
+#[test]
 fn video_layers_go_before_rooms_and_both_return() {
     let mut thread = Thread::with_running_calls();
     let rooms = [50, 50, 50, 50, 40, 60];

@@ -184,8 +184,7 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
             .next()
             .is_some();
     let shards = &shared.sessions.shards;
-    let has_load = shards.session_count() > 0
-        || (shards.handles().iter()).any(|shard| shard.load().report().has_load);
+    let has_load = shards.session_count() > 0 || shared.sessions.gauge().has_load(Instant::now());
     let reported = |node| shared.mesh.reported_pressure(node);
     // The lease shows that the majority hears this node too, and that no other node has its clients.
     let reaches_majority = || shared.hears_majority() && shards.lease().holds(Instant::now());

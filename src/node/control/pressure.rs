@@ -57,6 +57,7 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
             session_wait: session_wait.sample(&node, sessions),
             commits_percent: node.backlog().percent(now),
             sickness: sickness.update(now, signs),
+            cpu_time: resources::cpu_time().unwrap_or_default(),
         };
         let mut gauge = node.gauge();
         if let Some(Ok(resources)) = reading

@@ -26,8 +26,6 @@ pub struct LoadReport {
     pub rooms_to_move: Vec<RoomName>,
     /// Those of them that are paused.
     pub paused_rooms: Vec<RoomName>,
-    /// Whether its traffic is more than [light](Shedder::is_light).
-    pub has_load: bool,
     /// If no client's datagram has arrived since the last report, the rooms that should have sent one.
     pub silent_rooms: Vec<RoomName>,
     /// In that case, the number of rooms with a client that has no path.
@@ -219,7 +217,6 @@ impl Shard {
         let mut report = LoadReport {
             rooms_to_move: self.load.shedder.rooms_to_move(percent),
             paused_rooms: self.load.shedder.rooms_to_move(0),
-            has_load: !self.load.shedder.is_light(),
             silent_rooms: silent.into_iter().cloned().collect(),
             unconnected_rooms: unconnected.len(),
             client_datagrams: self.load.shared.report().client_datagrams + datagrams,

@@ -50,8 +50,9 @@ fn read_cgroups(root: &Path, membership: &str) -> (Option<f64>, Option<(u64, u64
     )
 }
 
+/// Returns the CPU time that this process has used.
 #[expect(unsafe_code, reason = "the standard library has no call for it")]
-fn cpu_time() -> Option<Duration> {
+pub(super) fn cpu_time() -> Option<Duration> {
     // SAFETY: the struct has only integers, and outlives the call.
     let time = unsafe {
         let mut time: libc::timespec = std::mem::zeroed();
