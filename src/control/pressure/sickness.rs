@@ -4,6 +4,7 @@
 //! datagram from any client proves that the UDP port works.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::NodeId;
@@ -21,6 +22,8 @@ const LOSS_WINDOW: Duration = Duration::from_secs(6);
 const PROBES_MIN: u64 = 40;
 /// Gaps per 100 probes that count as loss. A probe and its answer can both be lost, so this is 4 % each way.
 const GAPS_PERCENT: u64 = 8;
+/// Time for which all links must have lost probes together. Otherwise, one peer after another may have had the fault.
+const OVERLAP_MIN: Duration = Duration::from_secs(1);
 /// Time without any client's datagram that counts as a sign. An idle libwebrtc connection sends a check every 2.5 s.
 const SILENCE: Duration = Duration::from_secs(3);
 /// Updates that this silence must span, so that a stall of the process is no sign.
@@ -129,18 +132,33 @@ impl Sickness {
     fn has_loss(&mut self, now: Instant, probes: Vec<Probes>, overflows: u32) -> bool {
         self.history
             .retain(|(at, _, known)| now < *at + LOSS_WINDOW && *known == overflows);
-        let is_lossy = |link: &Probes| {
-            let mut earlier = self.history.iter().flat_map(|(_, links, _)| links);
-            earlier
-                .find(|one| one.node == link.node)
-                .is_some_and(|before| {
-                    let gaps = link.gaps.saturating_sub(before.gaps);
-                    let all = link.answered.saturating_sub(before.answered) + gaps;
-                    all >= PROBES_MIN && 100 * gaps >= GAPS_PERCENT * all
-                })
+        self.history.push_back((now, probes.clone(), overflows));
+        let periods: Option<Vec<_>> = probes.iter().map(|link| self.loss_period(link)).collect();
+        let Some(periods) = periods.filter(|periods| periods.len() > 1) else {
+            return false;
         };
-        let has_loss = probes.len() > 1 && probes.iter().all(is_lossy);
-        self.history.push_back((now, probes, overflows));
-        has_loss
+        let start = periods.iter().map(|period| period.start).max();
+        start.is_some_and(|start| {
+            periods
+                .iter()
+                .all(|period| start + OVERLAP_MIN <= period.end)
+        })
+    }
+
+    /// Returns the time from a link's first gap in the history to its last, if it has lost enough probes.
+    fn loss_period(&self, link: &Probes) -> Option<Range<Instant>> {
+        let samples = || {
+            self.history.iter().filter_map(|(at, links, _)| {
+                Some((*at, links.iter().find(|one| one.node == link.node)?))
+            })
+        };
+        let (_, before) = samples().next()?;
+        let gaps = link.gaps.saturating_sub(before.gaps);
+        let all = link.answered.saturating_sub(before.answered) + gaps;
+        if all < PROBES_MIN || 100 * gaps < GAPS_PERCENT * all {
+            return None;
+        }
+        let time_of = |total| Some(samples().find(|(_, one)| one.gaps >= total)?.0);
+        Some(time_of(before.gaps + 1)?..time_of(link.gaps)?)
     }
 }

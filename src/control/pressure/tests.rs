@@ -507,6 +507,27 @@ fn node_is_sick_only_if_all_its_links_lose_packets_without_an_overflow() {
 }
 
 #[test]
+fn loss_at_one_peer_after_another_makes_no_node_sick() {
+    // Each link loses every fourth probe: one until step 50, and the other from `second_from` on.
+    for (second_from, is_sick) in [(50, false), (48, false), (35, true)] {
+        let link = |id, step: u64, lossy_steps| Probes {
+            node: NodeId(id),
+            answered: 3 * step,
+            gaps: lossy_steps,
+        };
+        let signs = |step: u64| Signs {
+            probes: vec![
+                link(2, step, step.min(50)),
+                link(3, step, step.saturating_sub(second_from)),
+            ],
+            ..Signs::default()
+        };
+        let last = observe(&mut Sickness::default(), &mut Instant::now(), 20, signs);
+        assert_eq!(last.is_some(), is_sick, "{second_from}");
+    }
+}
+
+#[test]
 fn one_client_that_is_heard_outweighs_any_number_of_silent_ones() {
     let mut sickness = Sickness::default();
     let mut now = Instant::now();
