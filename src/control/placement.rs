@@ -222,7 +222,7 @@ pub fn is_avoided(
     pressure_of(home).is_some_and(lacks_cpu) && has_spare_peer(state, home, pressure_of)
 }
 
-/// A starved node's pressure alternates between these two causes.
+/// Whether a node is full for lack of CPU time. A starved node reports either cause in turn.
 fn lacks_cpu(own: Pressure) -> bool {
     own.percent >= FULL && matches!(own.cause, Cause::Media | Cause::CpuLimit)
 }

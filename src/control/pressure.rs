@@ -44,12 +44,12 @@ const SAMPLES: usize = 10;
 const SESSION_WAIT: [(u64, u32); 2] = [(0, 0), (250, FULL)];
 /// Period over which the byte rate is averaged, as in LiveKit.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
-/// A process that uses more microseconds of CPU time a second has load. An idle node uses less than half of that.
+/// The most CPU time that a process without load uses, in microseconds per second. An idle node uses less than half.
 const IDLE_CPU_MAX: u64 = 20_000;
-/// The window of that rate.
+/// Period over which that CPU time is averaged.
 const IDLE_WINDOW: Duration = Duration::from_secs(2);
 /// Load can show in the pressure for this long after its end. A node without sessions reads its quota only every 5 s.
-const LOAD_LINGERS: Duration = Duration::from_secs(10);
+const LOAD_HOLD: Duration = Duration::from_secs(10);
 /// Free bytes of a memory limit at which a node is full, unless a fifth of the limit is less.
 const MEMORY_RESERVE: u64 = 256 << 20;
 /// Free bytes of the disk at which a node is full. The changes of running calls need them.
@@ -314,7 +314,7 @@ impl Gauge {
     /// Whether the process has lately used so much CPU time that requests or a flood may be the cause of its pressure.
     #[must_use]
     pub fn has_load(&self, now: Instant) -> bool {
-        self.loaded_at.is_some_and(|at| now < at + LOAD_LINGERS)
+        self.loaded_at.is_some_and(|at| now < at + LOAD_HOLD)
     }
 
     /// Records what the operating system reports.

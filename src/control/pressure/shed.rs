@@ -126,13 +126,16 @@ impl Shedder {
         self.lowest_layers_until.take_if(|until| *until <= now);
         let per_second = |count| count as f64 / elapsed.max(INTERVAL).as_secs_f64();
         // The thread sends nothing for a paused room, but its cost shows what the next node would send.
-        let cost: f64 = self.rooms.values().map(|room| room.cost).sum();
-        self.is_light = per_second(datagrams).max(cost) <= LIGHT_TRAFFIC;
+        self.is_light = per_second(datagrams).max(self.total_cost()) <= LIGHT_TRAFFIC;
         if is_failing {
             self.pause(now, per_second(datagrams.saturating_sub(late)));
         } else if percent < PAUSING && now >= self.changed_at + PAUSE.0 {
             self.continue_some(now);
         }
+    }
+
+    fn total_cost(&self) -> f64 {
+        self.rooms.values().map(|room| room.cost).sum()
     }
 
     /// Pauses the rooms that have grown most, until they make up half of all growth.
@@ -206,7 +209,7 @@ impl Shedder {
     /// That does not apply to a light load.
     #[must_use]
     pub fn rooms_to_move(&self, percent: u32) -> Vec<RoomName> {
-        let total: f64 = self.rooms.values().map(|room| room.cost).sum();
+        let total = self.total_cost();
         let mut rooms: Vec<_> = (self.rooms.iter())
             .filter(|(_, room)| percent >= OVERLOADED || room.paused_until.is_some())
             .filter(|(_, room)| room.cost > 0.0 && (self.is_light || room.cost <= total / 2.0))

@@ -392,7 +392,7 @@ fn room_with_most_of_the_load_moves_only_without_any_flood() {
 }
 
 #[test]
-fn paused_room_with_many_listeners_is_no_light_load() {
+fn room_with_many_listeners_is_no_light_load_even_if_nothing_is_sent() {
     let now = Instant::now();
     let room = RoomName::from("lecture");
     for (sessions, moves) in [(2, true), (150, false)] {
