@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Builds the programs once, packages them, and runs the release checks on that binary, one at a time.
 
-`release.jsonl` stores each attempt, so a later call continues. See "Releases" in docs/testing.md.
+`release.jsonl` stores each attempt, so a later call continues. See docs/internals/releasing.md.
 """
 
 import argparse
@@ -229,6 +229,7 @@ def run(table, history, sources, results, logs, only=None, deadline=float("inf")
         if postponed:
             print(f"{len(postponed)} checks could have ended too late; the longest needs a call with over {max(postponed)} minutes")
     finally:
+        results.parent.mkdir(parents=True, exist_ok=True)
         results.write_text(page(table, history, sources))
     return all(history.state(check, sources) == "passed" for check in table)
 
@@ -254,7 +255,7 @@ def main():
     sources = source_hash()
     os.environ["FLOTILLA_BIN"] = str(build(sources))
     version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
-    history, results = History(ROOT / "tests/release.jsonl", version), ROOT / "docs/results/release.md"
+    history, results = History(ROOT / "tests/release.jsonl", version), ROOT / "artifacts/release/report.md"
     has_passed = run(checks(long_tests()), history, sources, results, ROOT / "artifacts/release" / sources, options.only, deadline)
     print(f"results: {results}\npackages: {TARGET / 'releases' / sources / 'package'}")
     sys.exit(0 if has_passed else "error: not every check has passed")

@@ -3,7 +3,7 @@
 #
 #   FLOTILLA_BIN=target/debug/flotilla tests/deploy/run.sh [swap|compose|systemd|chart|all] [PATTERN]
 #
-# The exit status is the number of failures. docs/testing.md lists further variables.
+# The exit status is the number of failures. tests/deploy/README.md lists further variables.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 cache=$(realpath -m "${DEPLOY_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/flotilla-deploy}")

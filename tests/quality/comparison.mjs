@@ -1,5 +1,5 @@
 // Averages the figures of all runs into a table, and decides whether Flotilla passes beside LiveKit.
-// report.mjs prints the results. docs/testing.md states the conditions for passing.
+// report.mjs prints the results. tests/quality/README.md states the conditions for passing.
 
 import { CELLS } from './cells.mjs';
 import { figures, mean, sum } from './figures.mjs';

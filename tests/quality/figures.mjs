@@ -1,4 +1,4 @@
-// Computes the figures of one run from its samples and its decoded frames. docs/testing.md defines them.
+// Computes the figures of one run from its samples and its decoded frames. tests/quality/README.md defines them.
 // comparison.mjs averages and compares the figures, and plot.mjs draws the frame intervals.
 
 import { CELLS } from './cells.mjs';

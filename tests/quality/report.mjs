@@ -70,7 +70,7 @@ function page({ table, summary }, plots) {
     '<h1>Quality on bad networks</h1>',
     `<p>${summary}</p>`,
     `<table>${[tableRow(titles, 'th'), ...rows.map((row) => tableRow(row, 'td'))].join('\n')}</table>`,
-    '<p>docs/testing.md defines the figures.</p>',
+    '<p>tests/quality/README.md defines the figures.</p>',
     ...[...new Set(plots.map(({ cell }) => cell))].flatMap(section),
     '</html>\n',
   ].join('\n');

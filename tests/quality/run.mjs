@@ -1,7 +1,7 @@
 #!/usr/bin/env node
 // Measures what a viewer sees and hears on bad networks, with Flotilla and with LiveKit. Needs root.
 //
-// `make quality` runs this script, and docs/testing.md lists its environment variables.
+// `make quality` runs this script, and tests/quality/README.md lists its environment variables.
 // The exit code is 0 if Flotilla passes, 1 if it fails, and 2 if no valid comparison exists.
 
 import { spawnSync } from 'node:child_process';
