@@ -18,7 +18,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 RESULTS = {
     r"^test (?:\S+::)?(?P<name>\w+) \.\.\. (?P<result>\w+)": "",
     r"\.py::(?P<name>\w+)(?:\[.*\])? (?P<result>[A-Z]+)\b": "Python",
-    r"test_workers\.py::test_scenario\[(?P<name>\w+)-\w+\] (?P<result>[A-Z]+)\b": "worker stand-ins",
+    r"test_workers\.py::test_scenario\[(?P<name>\w+)-\w+\] (?P<result>[A-Z]+)\b": "mock workers",
     r"^(?P<result>[A-Z]+) (?P<name>Test\w+)$": "Go suite",
 }
 OTHER_CLIENTS = {
@@ -45,7 +45,7 @@ OTHER_CLIENTS = {
     "test_livekit_file_for_a_vm_*": "Python",
     "test_livekit_*": "",
     "test_agent_dispatch_tolerates_*": "",
-    "api_python_sdk": "Python, worker stand-ins",
+    "api_python_sdk": "Python, mock workers",
 }
 INTRODUCTION = """# Compatibility with LiveKit
 
@@ -54,7 +54,7 @@ A row without a passing test says "no". A row without an SDK is proven only by F
 
 Chromium and Firefox run `livekit-client`. Agents is `livekit-agents` or `@livekit/agents`.
 The [README](../README.md) has the versions.
-No mobile SDK was run. [failures.md](failures.md) has each SDK's limits in a takeover.
+[failures.md](failures.md#limits-by-client) has each SDK's limits in a takeover.
 Go suite means the integration tests of LiveKit's server 1.13.6, of which {passed} of {count} pass (`make livekit-suite`).
 """
 
@@ -98,7 +98,9 @@ def main(program, *logs):
     table = subprocess.check_output([program, "config-reference", "--livekit"], text=True)
     for key, effect in re.findall(r"^\| `(.+?)` \| (.+) \|$", table, re.MULTILINE):
         is_read = ["every_documented_config_key_is_parsed", "this test shows only that it is read"]
-        page += results.row(f"`{key}`", *(of_keys.get(key, is_read) if effect == "honoured" else ["", "named in a warning"]))
+        if effect == "honoured":
+            page += results.row(f"`{key}`", *of_keys.get(key, is_read))
+    page += "\nLiveKit's other keys [have no effect](migrating-from-livekit.md).\n"
     (HERE / "../../docs/compatibility.md").write_text(page)
 
 
