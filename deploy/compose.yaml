@@ -114,6 +114,17 @@ services:
 configs:
   balancer:
     content: |
+      {
+        # Caddy logs each request that no node answers. This filter removes tokens and stream keys.
+        log {
+          format filter {
+            wrap json
+            fields {
+              request>uri regexp (\?|/w/).* $$1
+            }
+          }
+        }
+      }
       :7880 {
         reverse_proxy n1:7880 n2:7880 n3:7880 {
           lb_policy least_conn

@@ -19,6 +19,7 @@ from test_acknowledged_data import dropping
 from test_agents import BareWorker
 
 BUS = "127.0.0.1:6380"
+CADDY_OPTIONS = {"log {": "admin off\nauto_https disable_redirects\nlog {"}
 
 
 def adapt(name, changes):
@@ -44,9 +45,16 @@ def haproxy(folder, port, nodes):
 
 
 def caddy(folder, port, nodes):
-    options = "{\nadmin off\nauto_https disable_redirects\n}\n"
     site = f"localhost:{port} {{\nbind 127.0.0.1\ntls {folder}/cert.pem {folder}/key.pem"
-    (folder / "config").write_text(options + adapt("Caddyfile", {**nodes, "rtc.example.org {": site}))
+    (folder / "config").write_text(adapt("Caddyfile", {**nodes, **CADDY_OPTIONS, "rtc.example.org {": site}))
+    return ["caddy", "run", "--adapter", "caddyfile", "--config", folder / "config"]
+
+
+def caddy_of_compose(folder, port, nodes):
+    site = f"localhost:{port} {{\nbind 127.0.0.1\ntls {folder}/cert.pem {folder}/key.pem\n"
+    whole = adapt("../compose.yaml", {"n1:7880 n2:7880 n3:7880": " ".join(nodes.values()), " :7880 {\n": f" {site}", **CADDY_OPTIONS})
+    content = whole.partition("content: |\n")[2].partition("\nvolumes:")[0]
+    (folder / "config").write_text(content.replace("$$", "$"))
     return ["caddy", "run", "--adapter", "caddyfile", "--config", folder / "config"]
 
 
@@ -77,6 +85,28 @@ def balancing(program, cluster, folder, addresses):
 def url(request, own_cluster, tmp_path):
     with balancing(request.param, own_cluster, tmp_path, {}) as started:
         yield started
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", [nginx, haproxy, caddy, caddy_of_compose])
+def test_balancer_logs_no_token_and_no_stream_key_when_no_node_answers(program, own_cluster, room, tmp_path, capfd):
+    jwt, stream_key = token(room, "anna"), "the-key-of-a-stream"
+    requests = ("GET", f"/rtc?access_token={jwt}&protocol=16"), ("POST", f"/w/{stream_key}"), ("POST", "/whip/v1")
+
+    async def scenario(url):
+        async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {jwt}"}) as http:
+            for method, path in requests:
+                response = await http.request(method, url.replace("wss:", "https:") + path, ssl=False)
+                assert response.status in (502, 503), path
+
+    with balancing(program, own_cluster, tmp_path, {}) as url:
+        for node in own_cluster.nodes:
+            node.kill()
+        asyncio.run(scenario(url))
+
+    log = "".join(capfd.readouterr()) + "".join(path.read_text() for path in tmp_path.glob("*.log"))
+    assert "/rtc" in log and "/w/" in log, log
+    assert jwt.rpartition(".")[2] not in log and stream_key not in log, log
 
 
 @pytest.mark.long
