@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Downloads LiveKit's server 1.13.6. Compiles its integration tests into SUITE, and the server itself into SERVER.
+# Downloads LiveKit's server 1.14.1. Compiles its integration tests into SUITE, and the server itself into SERVER.
 #
 #   tests/livekit/build.sh SUITE SERVER
 #
@@ -17,15 +17,20 @@ mkdir -p "$(dirname "$suite")"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
-module=github.com/livekit/livekit-server@v1.13.6
+module=github.com/livekit/livekit-server@v1.14.1
 go mod download "$module"
 cp -r --no-preserve=mode "$(go env GOMODCACHE)/$module/." .
-# Not every module proxy has LiveKit's forks of pion, which only an experiment needs.
-sed -i '/^replace /d; s|\(livekit/protocol\) v.*|\1 v1.51.0|' go.mod
-sed -i '/se\.EnableSped(/d; /se\.EnableSctpSnap(/d' pkg/rtc/transport.go
+# Not every module proxy has LiveKit's forks of pion, so this server lacks WARP and post-quantum DTLS.
+sed -i '/^replace /d' go.mod
+sed -i '/se\.EnableSped(/d; /se\.EnableSctpSnap(/d; s|pion/dtls/v4|pion/dtls/v3|; s/elliptic\.X25519MLKEM768, //' pkg/rtc/transport.go
+# The same holds for untagged commits. The nearest release of psrpc lacks a retry option, which only egress and ingress use.
+sed -i 's|\(livekit/protocol\) v.*|\1 v1.57.0|; s|\(livekit/psrpc\) v.*|\1 v0.8.2|' go.mod
+sed -i 's/middleware\.WithoutNoSubscriberRetry(ctx)/ctx/; s/\*psrpc\.NoSubscriberError/interface{ error; never() }/
+  /psrpc\/pkg\/middleware"/d' pkg/service/{egress,ingress}.go
+# This test builds a transport of LiveKit's server in its own process.
 rm test/rtx_pairing_integration_test.go
 sed -i 's/service\.InitializeServer/newFlotilla/; s/service\.LivekitServer/flotilla/g; /redisClient()\.FlushAll/d' test/*.go
-sed -i '/pkg\/service"/s/"/_ "/' test/{integration_helpers,webhook_test}.go
+sed -i '/pkg\/service"/s/"/_ "/' test/{integration_helpers,webhook_test,flexfec_*}.go
 sed -i '/^func TestSinglePublisher/,/^}/ s/room := s\.RoomManager/return ""; &/' test/singlenode_test.go
 sed -i 's/rm := server\.RoomManager.*/rm := server/' test/webhook_test.go
 cp "$here/flotilla_test.go" test/

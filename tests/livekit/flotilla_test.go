@@ -29,14 +29,14 @@ var bootstrapNode *flotilla
 func newFlotilla(settings *config.Config, _ any) (*flotilla, error) {
 	folder, err := os.MkdirTemp("", "flotilla-suite")
 	node := &flotilla{port: settings.Port, folder: folder}
-	if settings.Port == defaultServerPort {
+	if settings.Port != secondServerPort {
 		bootstrapNode = node
-		node.launch(settings, 1, "cluster init")
+		node.launch(settings, 1, settings.Port, "cluster init")
 		return node, err
 	}
 	const join = "cluster join --peer 127.0.0.1:7885"
-	node.launch(settings, 2, join)
-	bootstrapNode.launch(settings, 3, join)
+	node.launch(settings, 2, secondServerPort, join)
+	bootstrapNode.launch(settings, 3, secondServerPort+1000, join)
 	waitFor(func() bool {
 		status, _ := exec.Command(os.Getenv("FLOTILLA_BIN"), "admin", "--address", "127.0.0.1:7886", "--json", "status").Output()
 		return strings.Count(string(status), `"voter"`) >= 3
@@ -44,8 +44,7 @@ func newFlotilla(settings *config.Config, _ any) (*flotilla, error) {
 	return node, err
 }
 
-func (node *flotilla) launch(settings *config.Config, id int, prepare string) {
-	port := defaultServerPort + 1000*(id-1)
+func (node *flotilla) launch(settings *config.Config, id int, port uint32, prepare string) {
 	body, err := yaml.Marshal(settings)
 	orPanic(err)
 	flags := fmt.Sprintf(" --node-id %d --data-dir %s/%d --port %d --udp-port %d --rtc.tcp_port %d"+

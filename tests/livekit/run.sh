@@ -3,17 +3,22 @@
 #
 #   tests/livekit/run.sh SUITE FLOTILLA FOLDER [PATTERN]
 #
-# Prints one line per test and writes the logs to FOLDER. Fails unless all 50 tests pass, or all that match PATTERN.
+# Prints one line per test and writes the logs to FOLDER. Fails unless all 56 tests pass, or all that match PATTERN.
 set -euo pipefail
 SUITE=$(realpath "$1")
 FLOTILLA_BIN=$(realpath "$2")
 export SUITE FLOTILLA_BIN
 mkdir -p "$3"
 cd "$3"
-# TestConnectionStats needs hooks inside LiveKit's server.
-"$SUITE" -test.list "${4:-.}" | grep '^Test' | grep -vx TestConnectionStats >tests.txt ||
+omitted=(
+  # These need hooks inside LiveKit's server. The second also expects that a stop ends the rooms, which Flotilla keeps.
+  TestConnectionStats TestWebhookRoomFinishedOnShutdown
+  # Flotilla does not offer FlexFEC.
+  TestFlexFECDownstream{Recovery,Adaptive,Minimum} TestFlexFECUpstream{Negotiation,WithE2EE}
+)
+"$SUITE" -test.list "${4:-.}" | grep '^Test' | grep -vx "${omitted[@]/#/-e}" >tests.txt ||
   { echo "error: no test matches" >&2 && exit 1; }
-expected=50
+expected=56
 [ -z "${4:-}" ] || expected=$(wc -l <tests.txt)
 
 # Each test has its own network namespace. The TURN tests expect a host in 10.0.0.0/8.
