@@ -15,9 +15,9 @@ ROOM_EVENTS = ["room_started", "room_finished"]
 ROUNDS = int(os.environ.get("KILL_ROUNDS", "1"))
 
 
-def signed(**claims):
+def signed(secret=SECRET, **claims):
     now = int(time.time())
-    return jwt.encode({"iss": KEY, "nbf": now, "exp": now + 3600, **claims}, SECRET)
+    return jwt.encode({"iss": KEY, "nbf": now, "exp": now + 3600, **claims}, secret)
 
 
 def join_token(room, identity, **claims):

@@ -20,6 +20,7 @@ from media import KEY, SECRET
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 CLUSTER_SECRET = "interop cluster secret, long enough"
 ADMIN_TOKEN = "interop admin token"
+RELOADED = "reloaded the API keys"
 # These settings keep a busy machine from causing false failure detection or refused joins.
 LOAD_TOLERANT = {"cluster": {"failure_detection": "2s"}, "limit": {"shard_load_percent": 0, "commit_delay": "0s"}}
 
@@ -159,6 +160,17 @@ class Node:
                 stderr=subprocess.STDOUT,
                 env=environment,
             )
+
+    def change_config(self, **settings):
+        """Replaces top-level keys of the configuration file."""
+        self.config.write_text(json.dumps(json.loads(self.config.read_text()) | settings, indent=1))
+
+    def reload_keys(self, keys):
+        """Replaces the API keys of the running node."""
+        before = self.log.read_text().count(RELOADED)
+        self.change_config(keys=keys)
+        self.process.send_signal(signal.SIGHUP)
+        Cluster.wait(lambda: self.log.read_text().count(RELOADED) > before, 20, f"node {self.number} reloads its keys")
 
     def kill(self):
         """Simulates a crash with SIGKILL."""

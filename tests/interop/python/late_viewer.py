@@ -2,6 +2,7 @@
 
 FFmpeg publishes to one node of each server over WHIP, and ignores PLI. The viewers use the Python SDK.
 They join one at a time, at evenly spread times after a key frame.
+Their tokens are new, so Flotilla has `ingress.whip_instant_picture`.
 """
 
 import argparse
@@ -12,7 +13,7 @@ import time
 
 from differential import servers
 from media import Client, together, token, until
-from whip import ffmpeg
+from whip import INSTANT_PICTURE, ffmpeg
 
 ROOM, FPS = "late", 25
 
@@ -36,7 +37,7 @@ async def measure(server, options):
 
 
 async def compare(options):
-    async with servers.flotilla({}, nodes=1) as flotilla, servers.livekit({}) as livekit:
+    async with servers.flotilla(INSTANT_PICTURE, nodes=1) as flotilla, servers.livekit({}) as livekit:
         ours, theirs = await asyncio.gather(measure(flotilla, options), measure(livekit, options))
     print("| joins after a key frame | Flotilla: first picture | recent picture | LiveKit: first picture | recent picture |")
     print("|---|---|---|---|---|")

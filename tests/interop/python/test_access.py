@@ -4,10 +4,21 @@ import asyncio
 import time
 
 import pytest
-from differential.clients import Signal, join_query, publisher, signal, upgrade_status
+from backend import signed
+from cluster import Cluster
+from differential.clients import Signal, join_query, resume, signal, upgrade_status
 from differential.run import play_on
 from livekit.protocol import models, rtc
 from media import Client, together, until
+
+JOIN = "/rtc/v1" + join_query()
+
+
+@pytest.fixture(scope="module")
+def optional_features():
+    settings = {"enable_participant_data_blob": True, "token_revocation": {"enabled": True}}
+    with Cluster.running(nodes=2, colocate=False, settings=settings) as running:
+        yield running
 
 
 async def identities(run):
@@ -20,48 +31,113 @@ async def revoke(run, identity):
     assert not isinstance(answer, str), answer
 
 
-def test_publish_only_participants_are_removed_with_their_owner(cluster, room):
+def test_publish_parameter_is_refused(cluster, room):
     async def scenario(run):
+        jwt = run.token("anna")
         await signal(run, "anna")
-        owned = [await publisher(run, run.token("anna"), name) for name in ("screen", "camera")]
-        await signal(run, "anna#ordinary")
-        await publisher(run, run.token("ben"), "screen")
-        await run.api("RemoveParticipant", identity="anna")
-        for client in owned:
-            assert (await client.next("leave")).reason == models.PARTICIPANT_REMOVED
-        assert await identities(run) == ["anna#ordinary", "ben#screen"]
-        # Without a revocation, the token stays valid.
-        await publisher(run, run.token("anna"), "screen")
+        assert await upgrade_status(run, "/rtc?protocol=16&publish=screen", jwt) == 400
+        assert (await run.request("GET", f"/rtc/validate?publish=screen&access_token={jwt}")).status == 400
+        assert await identities(run) == ["anna"]
 
     play_on(cluster, room, scenario)
 
 
-def test_revocation_covers_the_tokens_of_publish_only_participants(cluster, room):
+def test_token_for_a_room_registers_no_worker(cluster, room):
     async def scenario(run):
-        original, ordinary = run.token("anna"), run.token("anna#ordinary")
-        await signal(run, "anna")
-        screen = await publisher(run, original, "screen")
-        refreshed = await screen.next("refresh_token")
-        assert await upgrade_status(run, "/rtc?protocol=16&publish=other", refreshed) == 401
-        # A full reconnect uses the refreshed token, and gets another one.
-        screen = await publisher(run, refreshed, "screen")
-        assert screen.identity == "anna#screen"
-        tokens = {"original": original, "refreshed": refreshed, "refreshed twice": await screen.next("refresh_token")}
-        await revoke(run, "anna")
-        await all_nodes_refuse(run, original)
-        joins = ["/rtc?protocol=16", "/rtc?protocol=16&publish=screen"]
-        resumes = [f"{path}&reconnect=1&sid={screen.sid}" for path in joins]
-        for name, jwt in tokens.items():
-            for path in *joins, "/rtc/v1" + join_query():
-                assert await upgrade_status(run, path, jwt) == 401, (name, path)
-            for path in *resumes, "/rtc/v1" + join_query(reconnect=True, participant_sid=screen.sid):
-                client = await Signal(run).open(path, jwt)
-                await client.next("closed")
-                assert [kind for kind, _ in client.received] == ["leave"], (name, path)
-        assert await identities(run) == []
-        assert await upgrade_status(run, "/rtc?protocol=16", ordinary) == 101
+        for grants, status in ({"room": room, "roomJoin": True}, 401), ({"room": room}, 401), ({"roomJoin": True}, 401), ({}, 101):
+            assert await upgrade_status(run, "/agent", signed(sub="anna", video={"agent": True, **grants})) == status, grants
 
     play_on(cluster, room, scenario)
+
+
+async def blob_answer(client, **request):
+    """Sends a request about a data blob. Returns the kind of its answer, and that message."""
+    await client.send(**request)
+    kinds = "request_response", "store_data_blob_response", "get_data_blob_response"
+    (answer,) = await until(lambda: client.take_all(kinds), 20, f"an answer to {request}")
+    return answer.popitem()
+
+
+def store_blob(client):
+    return blob_answer(client, store_data_blob_request={"blob": {"key": {"generic": "a"}, "contents": b"private"}})
+
+
+def get_blob(client, identity):
+    return blob_answer(client, get_data_blob_request={"participant_identity": identity, "key": {"generic": "a"}})
+
+
+def test_storing_a_blob_requires_can_update_own_metadata(optional_features, room):
+    async def scenario(run):
+        anna, ben = await signal(run, "anna", canUpdateOwnMetadata=False), await signal(run, "ben")
+        kind, answer = await store_blob(anna)
+        assert kind == "request_response" and answer.reason == rtc.RequestResponse.NOT_ALLOWED
+        assert (await get_blob(ben, "anna"))[1].reason == rtc.RequestResponse.NOT_FOUND
+        assert (await store_blob(ben))[0] == "store_data_blob_response"
+
+    play_on(optional_features, room, scenario)
+
+
+def test_blobs_of_a_hidden_participant_look_like_those_of_an_absent_one(optional_features, room):
+    async def scenario(run):
+        anna, ben = await signal(run, "anna"), await signal(run, "ben", hidden=True)
+        absent = await get_blob(anna, "carl")
+        assert (await store_blob(ben))[0] == "store_data_blob_response"
+        # This write follows the blob in the log, so the reader's node has both afterwards.
+        await anna.barrier()
+        assert await get_blob(anna, "ben") == absent
+        assert (await get_blob(ben, "ben"))[1].blob.contents == b"private"
+
+    play_on(optional_features, room, scenario)
+
+
+def aged(seconds):
+    """Returns the claims of a token that is this old."""
+    return {"nbf": int(time.time()) - seconds}
+
+
+def test_token_revocation_section_makes_a_removal_revoke_tokens_older_than_a_minute(optional_features, room):
+    async def scenario(run):
+        old, recent, other = run.token("anna", aged(90)), run.token("anna", aged(30)), run.token("ben", aged(90))
+        await signal(run, "anna")
+        assert not isinstance(await run.api("RemoveParticipant", identity="anna"), str)
+        await all_nodes_refuse(run, old)
+        assert [await upgrade_status(run, JOIN, jwt) for jwt in (old, recent, other)] == [401, 101, 101]
+
+    play_on(optional_features, room, scenario)
+
+
+def test_token_revocation_section_limits_revoke_token_ts_and_needs_no_participant(optional_features, room):
+    async def scenario(run):
+        def remove(identity, **fields):
+            return run.api("RemoveParticipant", identity=identity, **fields)
+
+        now, jwt = int(time.time()), run.token("absent")
+        await signal(run, "anna")
+        for seconds in (-90, 90):
+            assert await remove("anna", revoke_token_ts=now + seconds) == "400 invalid_argument"
+        assert await identities(run) == ["anna"]
+        assert (await remove("absent")).startswith("404 not_found")
+        assert not isinstance(await remove("absent", revoke_token_ts=now + 30), str)
+        await all_nodes_refuse(run, jwt)
+
+    play_on(optional_features, room, scenario)
+
+
+def test_token_revocation_section_makes_a_demotion_revoke_old_tokens_and_keep_the_session(optional_features, room):
+    async def scenario(run):
+        old = run.token("anna", aged(90))
+        anna = await (await Signal(run).open(JOIN, old)).joined()
+        await anna.next("refresh_token")
+        await run.api("UpdateParticipant", identity="anna", permission={"can_subscribe": True})
+        refreshed = await anna.next("refresh_token")
+        await all_nodes_refuse(run, old)
+        assert await upgrade_status(run, JOIN, old) == 401
+        await anna.barrier()
+        assert await resume(run, anna.sid, refreshed)
+        again = await (await Signal(run).open(JOIN, refreshed)).joined()
+        assert not again.join.participant.permission.can_publish
+
+    play_on(optional_features, room, scenario)
 
 
 async def all_nodes_refuse(run, jwt):
@@ -75,21 +151,20 @@ async def all_nodes_refuse(run, jwt):
 
 def test_revoked_token_is_refused_on_every_route(cluster, room):
     async def scenario(run):
-        jwt = run.token("anna", roomAdmin=True, agent=True)
+        jwt = run.token("anna", roomAdmin=True)
 
         async def statuses():
             headers = {"Authorization": f"Bearer {jwt}"}
             paths = "/rtc/validate", "/rtc/v1/validate"
             found = [(await run.request("GET", path + join_query(), headers)).status for path in paths]
             answers = [await run.api("ListParticipants", jwt=jwt), await run.api("UpdateRoomMetadata", jwt=jwt, metadata="m")]
-            found += [int(answer[:3]) if isinstance(answer, str) else 200 for answer in answers]
-            return [*found, await upgrade_status(run, "/agent", jwt)]
+            return found + [int(answer[:3]) if isinstance(answer, str) else 200 for answer in answers]
 
         await signal(run, "anna")
-        assert await statuses() == [200, 200, 200, 200, 101]
+        assert await statuses() == [200] * 4
         await revoke(run, "anna")
         await all_nodes_refuse(run, jwt)
-        assert await statuses() == [401] * 5
+        assert await statuses() == [401] * 4
 
     play_on(cluster, room, scenario)
 

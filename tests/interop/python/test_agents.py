@@ -291,8 +291,11 @@ def test_chromium_and_an_agent_lose_no_speech_at_the_start_of_ten_calls(tmp_path
 class BareWorker:
     """An agent worker that uses the WebSocket protocol directly."""
 
+    def __init__(self, jwt=None):
+        self.jwt = jwt or signed(video={"agent": True})
+
     async def connect(self, http, url):
-        self.line = await http.ws_connect(f"{url}/agent?access_token={signed(video={'agent': True})}")
+        self.line = await http.ws_connect(f"{url}/agent?access_token={self.jwt}")
         return self
 
     async def register(self, http, url, **request):

@@ -22,6 +22,7 @@ from recordings import lossy_uplink
 from test_agents import BareWorker, Worker
 from test_ingress import create_ingress
 from test_recording import mix
+from test_single_node import start  # noqa: F401
 from whip import ffmpeg, participants, plays
 
 pytestmark = pytest.mark.alone("uses a browser")
@@ -334,6 +335,21 @@ def test_dev_links_to_its_console_and_refuses_other_origins():
             asyncio.run(scenario(address))
         finally:
             dev.terminate()
+
+
+def test_link_of_the_console_command_signs_in_with_the_generated_token(start):  # noqa: F811
+    address = f"127.0.0.1:{free_port()}"
+    server = start(admin={"bind": address}).wait_for()
+
+    async def scenario():
+        async with console_at(address) as console:
+            await expect(console.page.get_by_label("Admin token")).to_be_focused()
+            _, output = start("admin", "console", cwd=server.cwd, admin={"bind": address}).outcome()
+            tab = await console.page.context.new_page()
+            await tab.goto(re.search(r"http://\S+/#token=\S+", output)[0])
+            await expect(tab.locator("#health")).to_contain_text("Healthy")
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.long

@@ -6,16 +6,17 @@ import time
 
 import pytest
 from cluster import Cluster
-from differential.clients import Signal, join_query, publisher, signal, upgrade_status
+from differential.clients import Signal, join_query, signal, upgrade_status
 from differential.run import play_on
+from jwt import encode
 from livekit import rtc
 from livekit.protocol import models
-from media import Client, together, token, until
+from media import KEY, SECRET, Client, together, token, until
 from test_access import all_nodes_refuse, identities
 from test_audience import TIMEOUT, await_count, await_video, call, logged, others, received
 from test_audience import until_equal, viewer
 from test_whip import PLAYER, stream
-from whip import create, ffmpeg, send
+from whip import ffmpeg, send
 
 # These tests choose each viewer's home. Their bare WebSockets never move, so a drain must not wait for them.
 # The chat rate that the setting below leaves.
@@ -108,6 +109,25 @@ def test_subscriber_sees_no_video_of_an_encoder_from_before_its_grant(cluster, r
             for guest in guests:
                 await until(lambda: guest.sees_motion("obs"), TIMEOUT, f"{guest.identity} sees the stream")
                 assert min(guest.counters["obs"]) > private, guest.identity
+
+    asyncio.run(scenario())
+
+
+def test_subscriber_sees_no_video_of_an_encoder_from_before_its_token(cluster, room):
+    async def scenario():
+        producer = Client(cluster.url(2), room, "producer")
+        async with together(producer), ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, "obs"), "--gop=150"):
+            await until(lambda: producer.sees_motion("obs", 15), TIMEOUT, "the producer sees the stream")
+            private = max(producer.counters["obs"])
+            # A token's times are whole seconds.
+            await asyncio.sleep(1)
+            now, grants = int(time.time()), {"roomJoin": True, "room": room}
+            with_iat = encode({"iss": KEY, "sub": "iat", "iat": now, "exp": now + 600, "video": grants}, SECRET)
+            guests = Client(cluster.url(1), room, "nbf"), Client(cluster.url(2), room, "iat", jwt=with_iat), viewer(cluster, 2, room, "viewer")
+            async with together(*guests):
+                for guest in guests:
+                    await until(lambda: guest.sees_motion("obs"), TIMEOUT, f"{guest.identity} sees the stream")
+                    assert min(guest.counters["obs"]) > private, guest.identity
 
     asyncio.run(scenario())
 
@@ -224,21 +244,6 @@ def test_viewer_of_a_full_room_joins_again_on_another_node(cluster, room):
 
         assert (await earlier.next("leave")).reason == models.DUPLICATE_IDENTITY
         assert await identities(run) == ["anna", "host"]
-
-    play_on(cluster, room, scenario)
-
-
-@pytest.mark.long
-def test_publish_only_participant_is_removed_with_the_viewer_that_owns_it(cluster, room):
-    async def scenario(run):
-        async with stream(cluster, room, "obs"):
-            for node in (1, 2):
-                await create(f"{cluster.url(2)}/whep/v1", run.token("anna"), PLAYER)
-                screen = await publisher(at(run, 1), run.token("anna"), "screen")
-                assert await logged(cluster, room) == {"obs", "anna#screen"}
-                assert await call(cluster, node, room, "RemoveParticipant", identity="anna") == (200, {})
-                assert await identities(run) == ["obs"]
-                assert (await screen.next("leave")).reason == models.PARTICIPANT_REMOVED
 
     play_on(cluster, room, scenario)
 

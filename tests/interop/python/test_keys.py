@@ -78,7 +78,7 @@ def test_config_limits_reject_oversized_names_metadata_and_requests(cluster, roo
             return (await asyncio.wait_for(worker.receive(), 20)).type
 
         async with aiohttp.ClientSession() as http:
-            socket = await http.ws_connect(f"{cluster.url(1)}/rtc?access_token={token(room, 'anna')}")
+            socket = await http.ws_connect(f"{cluster.url(1)}/rtc?access_token={token(room, 'anna', can_update_own_metadata=True)}")
             await response(socket, "join")
             assert [await update(metadata="m" * size) for size in (10, 11)] == [200, 400]
             assert [await update(attributes={"a": "v" * size}) for size in (19, 20)] == [200, 400]

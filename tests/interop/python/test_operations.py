@@ -1,6 +1,7 @@
 """What an operator meets: LiveKit's files, health checks, stops, bootstrap from one file, logs and commands."""
 
 import asyncio
+import contextlib
 import json
 import re
 import signal
@@ -12,7 +13,7 @@ import time
 import pytest
 from balancer import Balancer
 from cloud import KEY, OUTSIDE, SECRET, Cloud, signed
-from cluster import CLUSTER_SECRET, Cluster, binary
+from cluster import CLUSTER_SECRET, LOAD_TOLERANT, Cluster, binary
 from driver import PYTHON, Agent, assert_undisturbed, wait_for_media
 from media import until
 
@@ -169,16 +170,19 @@ MEMBER = {"cluster": {"secret": CLUSTER_SECRET}}
     [
         ({**MEMBER, "rtc": {"interfaces": {"includes": ["eth7"]}}}, ["rtc.interfaces", "exclude all addresses"]),
         ({**MEMBER, "keys": {KEY: "your-long-api-secret"}}, ["keys", "example secret", "generate-keys"]),
+        ({**MEMBER, "key_file": "keys.yaml"}, ["keys", "key_file"]),
         ({"cluster": {"secret": "the-cluster-secret"}}, ["cluster.secret", "example secret", "generate-keys"]),
         (
             {"cluster": {"secret": CLUSTER_SECRET, "seeds": ["10.77.0.1:7890"], "bootstrap_expect": 3}},
             ["cluster.bootstrap_expect", "is 3", "cluster.seeds"],
         ),
     ],
-    ids=["no_address", "example_api_secret", "example_cluster_secret", "too_few_seeds"],
+    ids=["no_address", "example_api_secret", "keys_and_key_file", "example_cluster_secret", "too_few_seeds"],
 )
 def test_bad_file_fails_the_start_and_the_check(host, settings, parts):
     host.configure(**settings)
+    (host.folder / "keys.yaml").touch(0o600)
+    (host.folder / "keys.yaml").write_text(f"second: {SECRET[::-1]}")
 
     assert_start_and_check_refuse(host, *parts)
 
@@ -511,6 +515,35 @@ def test_log_names_the_room_the_identity_and_the_reason_of_a_refusal(host):
 
     line = host.wait_for_line("participant refused", 'room="call"', 'identity="mallory"', "reason=")
     assert forged not in line
+
+
+def test_limit_per_address_counts_only_connections_without_a_valid_token(cloud, host):
+    host.configure(limit={**LOAD_TOLERANT["limit"], "max_connections_per_address": 3})
+    start([host], words=())
+    upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA=="
+
+    with contextlib.ExitStack() as stack:
+
+        def connect():
+            # The limit does not apply to loopback.
+            return stack.enter_context(cloud.network.call("router", lambda: socket.create_connection((host.ip, 7880), 20)))
+
+        def join(identity, **pair):
+            jwt, connection = signed(identity, room_join=True, room="call", **pair), connect()
+            connection.sendall(f"GET /rtc?protocol=16&access_token={jwt} HTTP/1.1\r\nHost: a\r\n{upgrade}\r\n\r\n".encode())
+            return connection, connection.recv(4000)[9:12]
+
+        assert [join(f"client-{number}")[1] for number in range(8)] == [b"101"] * 8
+        forged, statuses = zip(*(join("mallory", secret=SECRET[::-1]) for _ in range(4)))
+        assert statuses == (b"401",) * 4
+        silent = [connect() for _ in range(4)]
+        # Without the limit, these connections stay open for `limit.request_timeout`, which is 10 s.
+        for connection in (*forged, silent[0]):
+            connection.settimeout(5)
+            while connection.recv(4000):
+                pass
+        assert join("last")[1] == b"101"
+        assert len(host.admin("participants", "call")["participants"]) == 9
 
 
 def test_sighup_reloads_keys_and_log_level_and_ignores_a_broken_file(host):

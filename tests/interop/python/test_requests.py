@@ -68,3 +68,14 @@ def test_only_an_esp32_client_gets_the_node_as_its_stun_server(cluster, room):
             assert bytes.fromhex(xor_mapped_address) in response
 
     play_on(cluster, room, scenario)
+
+
+def test_request_that_announces_too_large_a_body_is_refused_before_it_sends_any(cluster, room):
+    jwt = signed(sub="anna", video={"roomCreate": True, "roomJoin": True, "room": room})
+    for path, kind, status in ("/twirp/livekit.RoomService/CreateRoom", "json", b"400"), ("/whip/v1", "sdp", b"413"):
+        for more in ("", "Expect: 100-continue\r\n"):
+            headers = f"Host: a\r\nAuthorization: Bearer {jwt}\r\nContent-Type: application/{kind}\r\nContent-Length: {2**30}\r\n{more}"
+            # A node waits 10 s for a body.
+            with socket.create_connection(("127.0.0.1", cluster.node(1).port), 7) as connection:
+                connection.sendall(f"POST {path} HTTP/1.1\r\n{headers}\r\n".encode())
+                assert connection.recv(1000).split()[1] == status, (path, more)

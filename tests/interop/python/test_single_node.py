@@ -8,16 +8,21 @@ import signal
 import socket
 import subprocess
 import tempfile
+import urllib.request
 from pathlib import Path
 
 import pytest
 from backend import signed
-from cluster import Cluster, binary, free_port
+from cluster import LOAD_TOLERANT, Cluster, binary, free_port
+from differential.run import play_at
 from livekit import api
 from media import Client, together, token, until
 from redis_servers import Redis
+from whip import create
 
 OWN_SECRET = "a-secret-that-only-this-test-knows"
+PRIVATE = "not-for-other-readers"
+UNPRIVILEGED_USER = 65534
 
 
 class Server:
@@ -25,13 +30,15 @@ class Server:
 
     def __init__(self, folder, flags, settings, cwd, environment):
         self.port = free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.cwd = Path(cwd or tempfile.mkdtemp(dir=folder))
         self.log = folder / f"{self.port}.log"
         rtc = {"udp_port": free_port(socket.SOCK_DGRAM), "tcp_port": free_port(), "node_ip": "127.0.0.1"}
         body = json.dumps({"port": self.port, "keys": {"devkey": "secret"}, "rtc": rtc, **settings})
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 [binary(), *flags],
-                cwd=cwd or tempfile.mkdtemp(dir=folder),
+                cwd=self.cwd,
                 env={**os.environ, "TMPDIR": str(folder), "LIVEKIT_CONFIG": body, **environment},
                 stdout=log,
                 stderr=log,
@@ -41,6 +48,10 @@ class Server:
         Cluster.wait(lambda: text in self.log.read_text() or self.process.poll() is not None, 30, text)
         assert text in self.log.read_text(), self.log.read_text()
         return self
+
+    def outcome(self):
+        """Waits for the end of a command. Returns its exit status and output."""
+        return self.process.wait(30), self.log.read_text()
 
     def kill(self):
         self.process.kill()
@@ -98,6 +109,102 @@ def test_second_single_node_on_one_redis_stops_and_a_replacement_starts(start, t
         servers.servers[0].start()
         assert late.wait_for("cluster.seeds").process.wait(30) == 1
         assert replacement.accepts("devkey", "secret") and separate.accepts("devkey", "secret")
+
+
+async def create_records(run, name):
+    """Creates a trunk, a dispatch rule and an ingress that contain `name` and PRIVATE. Returns the answers."""
+    trunk = {"name": name, "address": "carrier.example", "numbers": ["+15550100"], "auth_username": "user", "auth_password": PRIVATE}
+    rule = {"dispatch_rule_direct": {"room_name": name, "pin": str(len(name))}}
+    return [
+        await run.api("CreateSIPOutboundTrunk", trunk=trunk),
+        await run.api("CreateSIPDispatchRule", name=name, rule=rule, metadata=PRIVATE),
+        await run.api("CreateIngress", name=name, input_type="WHIP_INPUT", room_name=name, participant_identity=PRIVATE),
+    ]
+
+
+async def read_records(run):
+    """Returns all trunks, dispatch rules and ingresses, without the fields that depend on the node."""
+    lists = [await run.api(f"List{kind}") for kind in ("SIPOutboundTrunk", "SIPDispatchRule", "Ingress")]
+    for ingress in lists[-1].items:
+        ingress.ClearField("url")
+    return [item for listed in lists for item in listed.items]
+
+
+@pytest.mark.parametrize("cwd", [None, pytest.param("/proc", marks=pytest.mark.long)], ids=["new_folder", "temporary_state"])
+def test_single_node_keeps_a_sealed_copy_of_its_records_in_redis(start, tmp_path, cwd):
+    records = []
+
+    async def write(run):
+        await create_records(run, "kept")
+        trunk, rule, ingress = await create_records(run, "deleted")
+        await run.api("DeleteSIPTrunk", sip_trunk_id=trunk.sip_trunk_id)
+        await run.api("DeleteSIPDispatchRule", sip_dispatch_rule_id=rule.sip_dispatch_rule_id)
+        await run.api("DeleteIngress", ingress_id=ingress.ingress_id)
+        records.extend(await read_records(run))
+        assert [record.name for record in records] == ["kept"] * 3
+
+    async def read(run):
+        assert await read_records(run) == records
+        await create(f"{run.server.urls[0]}/w", records[-1].stream_key)
+
+    with contextlib.closing(Redis(tmp_path)) as servers:
+        redis = servers.single()
+        for scenario in (write, read):
+            server = start(redis=redis, cwd=cwd, limit=LOAD_TOLERANT["limit"]).wait_for()
+            play_at([server.url], "call", scenario)
+            server.kill()
+        (stored,) = servers.servers
+        stored.cli("config", "set", "rdbcompression", "no")
+        stored.cli("save")
+        dump = (stored.folder / "dump.rdb").read_bytes()
+        assert PRIVATE.encode() not in dump and records[-1].stream_key.encode() not in dump
+
+
+def test_node_with_temporary_state_and_no_redis_refuses_records_that_it_would_lose(start):
+    async def scenario(run):
+        assert await create_records(run, "lost") == ["412 failed_precondition"] * 3
+        assert await read_records(run) == []
+        assert (await run.api("CreateRoom", name="call")).name == "call"
+
+    play_at([start(cwd="/proc").wait_for().url], "call", scenario)
+
+
+def admin_status(address, **headers):
+    """Makes a gRPC-Web call, as the console does. Returns the status of an error."""
+    headers["Content-Type"] = "application/grpc-web+proto"
+    request = urllib.request.Request(f"http://{address}/flotilla.admin.v1.Admin/ListRooms", bytes(5), headers)
+    with urllib.request.urlopen(request, timeout=20) as response:
+        return response.headers.get("grpc-status")
+
+
+def test_generated_admin_token_admits_only_users_that_may_read_its_file(start):
+    address = f"127.0.0.1:{free_port()}"
+    server = start(admin={"bind": address}).wait_for()
+    server.cwd.chmod(0o755)
+
+    def run(*words, user=None):
+        # The descriptor lets a user run the program without access to its folder.
+        with open(binary(), "rb") as program:
+            command = [f"/proc/self/fd/{program.fileno()}", "admin", "--address", address, *words]
+            options = {"cwd": server.cwd, "user": user, "group": user, "extra_groups": [], "pass_fds": [program.fileno()]}
+            return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, **options)
+
+    assert admin_status(address) == "16"
+    file = server.cwd / "flotilla-data/admin.token"
+    secret = file.read_text().strip()
+    assert file.stat().st_mode & 0o777 == 0o600 and len(secret) >= 32
+    assert admin_status(address, Authorization=f"Bearer {secret}") is None
+    assert run("rooms").returncode == 0
+    assert f"http://{address}/#token={secret}" in run("console").stdout
+    for command in "rooms", "console":
+        refused = run(command, user=UNPRIVILEGED_USER)
+        assert refused.returncode != 0 and "token" in refused.stderr and secret not in refused.stdout + refused.stderr
+    assert run("--token", secret, "rooms", user=UNPRIVILEGED_USER).returncode == 0
+    assert secret not in server.log.read_text()
+
+    server.kill()
+    start(admin={"bind": address}, cwd=server.cwd).wait_for()
+    assert admin_status(address, Authorization=f"Bearer {secret}") is None
 
 
 def test_development_node_serves_other_addresses_only_with_its_own_keys_and_without_the_demo(start):

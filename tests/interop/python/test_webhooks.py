@@ -11,6 +11,8 @@ import pytest
 from aiohttp import web
 from backend import ROOM_EVENTS, ROUNDS, Receiver, create_and_delete, join_token, restart, server_api
 from cluster import ROOT, Cluster, free_port
+from differential.clients import Peer
+from differential.run import play_on
 from livekit import api
 from livekit.protocol import models, rtc
 from media import KEY, Client, together, token, until
@@ -59,6 +61,40 @@ def test_webhook_events_of_a_call_arrive_in_order(module_cluster, room):
         assert (listed["track_published"], listed["participant_left"]) == ([("anna", 1)], [])
 
     asyncio.run(scenario())
+
+
+class NewerPeer(Peer):
+    """An SDK whose audio tracks have a feature that the protocol does not define yet."""
+
+    def rewritten(self, request):
+        message = rtc.SignalRequest.FromString(request)
+        if message.HasField("add_track"):
+            message.add_track.audio_features[:] = [models.TF_NO_DTX, 99]
+        return message.SerializeToString()
+
+
+def test_unknown_track_feature_suppresses_no_webhook_and_is_a_number_in_json(module_cluster, room):
+    async def scenario(run):
+        bodies = {}
+
+        async def record(request, event):
+            if event.room.name == room:
+                bodies[event.event] = await request.json()
+
+        async with Receiver().at(PORT) as hooks:
+            hooks.answer = record
+            anna = await NewerPeer(run).start(run.token("anna", {"roomPreset": "brief"}))
+            await anna.publish()
+            listed = await run.api("GetParticipant", as_json=True, identity="anna")
+            await anna.client.close()
+            await hooks.has("room_finished", room)
+            await hooks.has("room_finished", room, "/own")
+        assert {"participant_joined", "track_published", "track_unpublished", "participant_left"} <= set(bodies)
+        for event in "track_published", "track_unpublished":
+            assert bodies[event]["track"]["audioFeatures"] == ["TF_NO_DTX", 99]
+        assert listed["tracks"][0]["audio_features"] == ["TF_NO_DTX", 99]
+
+    play_on(module_cluster, room, scenario)
 
 
 def test_hanging_webhook_delivery_does_not_block_webhooks_of_other_rooms(module_cluster):

@@ -8,6 +8,7 @@ import time
 
 import pytest
 import test_js
+from backend import join_token
 from cluster import Cluster
 from differential.clients import peer
 from differential.run import play_on
@@ -15,10 +16,16 @@ from livekit import api, rtc
 from media import Client, together, token, until
 from test_audience import until_equal
 from test_codecs import long
-from whip import ENCODER, H264, OPUS, RESTART, TIMEOUT, TRICKLE, VP8
+from whip import ENCODER, H264, INSTANT_PICTURE, OPUS, RESTART, TIMEOUT, TRICKLE, VP8
 from whip import create, ffmpeg, libdatachannel, offer, participants, plays, send, write_clip
 
 PLAYER = offer(direction="recvonly")
+
+
+@pytest.fixture(scope="module")
+def instant_cluster():
+    with Cluster.running(colocate=False, settings=INSTANT_PICTURE) as running:
+        yield running
 
 
 @contextlib.asynccontextmanager
@@ -103,22 +110,27 @@ def test_simulcast_without_declared_sizes_gives_each_player_a_fitting_layer(clus
 
 
 @pytest.mark.no_colocation
-def test_late_sdk_client_starts_from_the_last_key_frame_of_ffmpeg(cluster, room):
+@pytest.mark.parametrize(("fixture", "age"), [("instant_cluster", 0), pytest.param("cluster", 60, marks=pytest.mark.long)], ids=["setting", "old_token"])
+def test_late_sdk_client_starts_from_the_last_key_frame_of_ffmpeg(request, room, fixture, age):
+    cluster = request.getfixturevalue(fixture)
+
+    def late(node):
+        return Client(cluster.url(node), room, f"late-{node}", jwt=join_token(room, f"late-{node}", nbf=int(time.time()) - age))
+
     async def scenario():
         async with ffmpeg(f"{cluster.url(1)}/whip/v1", token(room, "ffmpeg"), "--gop=1000", "--kbps=1500"):
             # The key frame is now too old, and its group of pictures too large, for a source that answers PLI.
             await asyncio.sleep(4)
-            async with together(*(Client(cluster.url(node), room, f"late-{node}") for node in (1, 2))) as clients:
+            async with together(late(1), late(2)) as clients:
                 for client in clients:
                     await until(lambda: max(client.counters.get("ffmpeg", [0])) > 125, TIMEOUT, client.identity)
 
     asyncio.run(scenario())
 
 
-@pytest.mark.no_colocation
 @pytest.mark.alone("uses a browser")
-def test_chromium_plays_with_whep_and_publishes_with_whip(cluster):
-    nodes = json.dumps([{"url": cluster.url(node)} for node in (1, 2, 3)])
+def test_chromium_plays_with_whep_and_publishes_with_whip(instant_cluster):
+    nodes = json.dumps([{"url": instant_cluster.url(node)} for node in (1, 2, 3)])
     test_js.run("whip.test.mjs", 300, FLOTILLA_NODES=nodes, FLOTILLA_ENCODER=json.dumps(ENCODER, default=str))
 
 

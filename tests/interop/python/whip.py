@@ -17,6 +17,8 @@ SDP, FRAGMENT = "application/sdp", "application/trickle-ice-sdpfrag"
 ENCODER = [pathlib.Path(sys.prefix) / "agents" / "bin" / "python", PYTHON / "encoder.py"]
 HERTZ = 440
 TIMEOUT = 15
+# With these settings, a player may start from a key frame that is older than its token.
+INSTANT_PICTURE = {"ingress": {"whip_instant_picture": True}}
 
 OPUS = ["m=audio 9 UDP/TLS/RTP/SAVPF 111", "a=rtpmap:111 opus/48000/2"]
 H264 = [

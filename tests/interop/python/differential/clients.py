@@ -135,15 +135,21 @@ async def signal(run, identity, claims=None, **grants):
     return await (await Signal(run).open("/rtc/v1" + join_query(), run.token(identity, claims, **grants))).joined()
 
 
-async def publisher(run, jwt, name):
-    """Joins as the publish-only participant `IDENTITY#name`, as a screen share extension does."""
-    return await (await Signal(run).open(f"/rtc?protocol=16&publish={name}", jwt)).joined()
-
-
 async def device(run, identity):
     """Joins with the request of LiveKit's ESP32 SDK."""
     query = "?sdk=esp32&version=0.3.10&os=idf&os_version=v5.5&device_model=9&auto_subscribe=false&protocol=1"
     return await (await Signal(run).open("/rtc" + query, run.token(identity))).joined()
+
+
+async def resume(run, sid, jwt):
+    """Resumes a session on the next node. Returns the new connection, or None after a refusal."""
+    try:
+        client = await Signal(run).open("/rtc/v1" + join_query(reconnect=True, participant_sid=sid), jwt)
+    except aiohttp.WSServerHandshakeError as refusal:
+        assert refusal.status == 401, refusal
+        return None
+    kinds = await until(lambda: {kind for kind, _ in client.received} & {"reconnect", "leave"}, TIMEOUT, "an answer")
+    return client if "reconnect" in kinds else None
 
 
 async def upgrade_status(run, path, jwt):
@@ -223,9 +229,13 @@ class Peer(Signal):
             async for frame in downstream:
                 self.run.sent |= protocol.variants(rtc.SignalRequest.FromString(frame.data))
                 if self.forwards_requests:
-                    await to_server(frame.data)
+                    await to_server(self.rewritten(frame.data))
         await upstream.close()
         return downstream
+
+    def rewritten(self, request):
+        """Returns the bytes that the server gets for a request of the SDK."""
+        return request
 
     def delayed(self, send):
         """Returns `send` with a delay of half the round trip."""

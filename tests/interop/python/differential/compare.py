@@ -71,6 +71,9 @@ class Difference:
 
 
 def differences(at, livekit, flotilla):
+    if at.endswith(".attributes"):
+        # Protobuf omits an empty map. Each attribute is a difference of its own.
+        livekit, flotilla = ({} if one == "<absent>" else one for one in (livekit, flotilla))
     if isinstance(livekit, list) and isinstance(flotilla, list):
         livekit, flotilla = dict(enumerate(livekit)), dict(enumerate(flotilla))
     if isinstance(livekit, dict) and isinstance(flotilla, dict):

@@ -47,8 +47,11 @@ def scenario(short=True, settings=None):
 
 def play_on(cluster, room, play):
     """Runs `async def play(run)` on a test's cluster alone, for behaviour that LiveKit does not have."""
-    server = Server("flotilla", [cluster.url(node.number) for node in cluster.nodes], {})
-    asyncio.run(Run(server, Scenario(room, play, True, {})).play())
+    play_at([cluster.url(node.number) for node in cluster.nodes], room, play)
+
+
+def play_at(urls, room, play):
+    asyncio.run(Run(Server("flotilla", urls, {}), Scenario(room, play, True, {})).play())
 
 
 class Run:
@@ -95,10 +98,9 @@ class Run:
                 return str(response.status)
             error = await response.json()
             self.last_error = error["msg"]
-            text = self.last_error.removeprefix("twirp error unknown: ")
             # Applications can tell these errors apart only by their text.
-            has_text = error["code"] == "not_found" or "RpcError" in text
-            return f"{response.status} {error['code']}" + (f": {text}" if has_text else "")
+            has_text = error["code"] == "not_found" or "RpcError" in self.last_error
+            return f"{response.status} {error['code']}" + (f": {self.last_error}" if has_text else "")
 
     async def api(self, name, /, jwt=None, as_json=False, **fields):
         """Calls an API method on the next node. Returns its response, or its error as a string.

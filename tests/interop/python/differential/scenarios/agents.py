@@ -166,6 +166,8 @@ async def agent_worker_messages(run):
     await worker.send(simulate_job={"room": {"name": run.room}})
     await worker.answer(available=False)
     await worker.other_messages("for absent and simulated jobs")
+    await worker.send(create_job_token={"request_id": "1", "job_id": "AJ_absent"})
+    await worker.other_messages("for a job token")
     await worker.send(register={"agent_name": run.room})
     with contextlib.suppress(ConnectionError):
         await worker.send(ping={})

@@ -49,7 +49,7 @@ async def own_metadata(run):
     await anna.ask("without an id", update_metadata={"attributes": {"a": "", "absent": ""}})
     await ben.event("participant_attributes_changed", "removed")
     await ben.ask("forbidden", update_metadata={"request_id": 901, "name": "B"})
-    run.observe("participant", await anna.info(lambda one: one.metadata and not one.attributes))
+    run.observe("participant", await anna.info(lambda one: one.metadata and "a" not in one.attributes))
 
 
 @scenario()
@@ -310,9 +310,13 @@ async def store_and_get_blobs(run):
         "empty": {"key": key},
     }.items():
         await anna.ask(case, store_data_blob_request={"request_id": 900, "blob": blob})
+    blob = {"key": key, "contents": b"1"}
+    for identity, grants in {"hidden": {"hidden": True}, "restricted": {"canUpdateOwnMetadata": False}}.items():
+        await (await peer(run, identity, **grants)).ask(identity, store_data_blob_request={"request_id": 900, "blob": blob})
     await ben.barrier()
     for case, (identity, key) in {
         "present": ("anna", key),
+        "hidden participant": ("hidden", key),
         "absent key": ("anna", {"generic": "b"}),
         "absent participant": ("absent", key),
         "no key": ("anna", None),

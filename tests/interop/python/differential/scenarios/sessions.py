@@ -11,7 +11,7 @@ from backend import signed
 from livekit.protocol import models
 from media import SECRET
 
-from ..clients import Signal, device, join_query, peer, publisher, signal, upgrade_status
+from ..clients import Signal, device, join_query, peer, signal, upgrade_status
 from ..run import OPTIONAL_FEATURES, scenario
 
 DEVICE_OFFER = pathlib.Path(__file__).parents[2] / "cases" / "esp32-offer.sdp"
@@ -108,6 +108,12 @@ async def request_paths(run):
 
 
 @scenario()
+async def worker_tokens(run):
+    for case, grants in {"a room": {"room": run.room}, "a join grant": {"roomJoin": True}, "no room": {}}.items():
+        run.observe(case, await upgrade_status(run, "/agent", signed(video={"agent": True, **grants})))
+
+
+@scenario()
 async def esp32_join(run):
     client = await device(run, "device")
     run.observe("join", client.join, without=["state", "server_version"])
@@ -169,16 +175,6 @@ async def removal(run):
     await try_join(run, "after the revocation", run.token("ben", {"nbf": 1}))
 
 
-@scenario()
-async def publish_only_removal(run):
-    await signal(run, "anna")
-    await publisher(run, run.token("anna"), "screen")
-    await run.poll("ListParticipants", lambda answer: len(answer.participants) == 2)
-    await run.api("RemoveParticipant", identity="anna")
-    listed = await run.poll("ListParticipants", lambda answer: all(one.identity != "anna" for one in answer.participants))
-    run.observe("remaining", [one.identity for one in listed.participants])
-
-
 @scenario(short=False)
 async def duplicate_identity(run):
     anna, first = await peer(run, "anna"), await peer(run, "ben", {"name": "first"})
@@ -221,13 +217,16 @@ async def room_timeout(run):
 async def room_counts(run):
     anna = await peer(run, "anna")
     await peer(run, "agent", {"kind": "agent"})
-    ben = await peer(run, "ben", hidden=True)
+    hidden = await peer(run, "hidden", hidden=True)
+    await hidden.publish()
+    ben = await peer(run, "ben")
     track = await ben.local.publish_data_track(name="data")
     await anna.publish()
-    room = (await anna.next("room_update", lambda update: update.room.num_publishers == 2)).room
+    room = (await anna.next("room_update", lambda update: update.room.num_publishers >= 2)).room
     run.observe("participants in the update", room.num_participants)
-    listed = await run.poll("ListRooms", lambda answer: answer.rooms[0].num_publishers == 2, names=[run.room])
+    listed = await run.poll("ListRooms", lambda answer: answer.rooms[0].num_publishers >= 2, names=[run.room])
     run.observe("participants in the API", listed.rooms[0].num_participants)
+    run.observe("publishers in the API", listed.rooms[0].num_publishers)
     await track.unpublish()
 
 
