@@ -165,7 +165,7 @@ def test_connect_command_of_the_node_framework_starts_one_agent(cluster, room):
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("framework", ["python", pytest.param("node", marks=pytest.mark.long)])
 def test_agent_keeps_its_job_when_its_node_is_killed(cluster, room, framework):
     async def scenario():
         front, pauses = Balancer([cluster.node(1).port]), []
@@ -233,7 +233,7 @@ def test_agent_keeps_its_job_when_its_node_is_frozen(own_cluster, room, home):
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("framework", ["python", pytest.param("node", marks=pytest.mark.long)])
 def test_agent_job_restarts_when_its_worker_is_killed(cluster, room, framework):
     async def scenario():
         begun, heard = [], []

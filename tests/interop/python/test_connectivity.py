@@ -35,8 +35,8 @@ NETWORKS = {
 }
 
 
-# The network `tcp-443` makes each SDK take the same path as `no-udp` does.
-@pytest.mark.parametrize("network", [pytest.param(name, marks=[pytest.mark.long] * (name == "no-udp")) for name in NETWORKS])
+# The network `tcp-443` makes each SDK take the same path as `no-udp` does, and `nat` the same as `lossy`.
+@pytest.mark.parametrize("network", [pytest.param(name, marks=[pytest.mark.long] * (name in ("no-udp", "lossy"))) for name in NETWORKS])
 def test_sdks_connect_through_restrictive_firewalls(networks, program, network):  # noqa: F811
     rules, best = NETWORKS[network]
     urls = PLAIN_URLS if network in ("udp-443", "lossy") else SECURE_URLS

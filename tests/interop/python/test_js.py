@@ -1,5 +1,6 @@
 """Runs the JavaScript SDK tests in ../js with Node's test runner."""
 
+import contextlib
 import json
 import os
 import pathlib
@@ -10,7 +11,8 @@ import sys
 import time
 
 import pytest
-from cluster import ROOT, binary, free_port
+from cluster import ROOT, Cluster, admin_output, binary, free_port
+from test_single_node import admin_status
 
 JS = pathlib.Path(__file__).resolve().parent.parent / "js"
 
@@ -81,12 +83,40 @@ def test_demo_page_plays_media_across_nodes(tmp_path):
     run_demo(tmp_path, "demo_page.test.mjs")
 
 
+@pytest.mark.long
 @pytest.mark.alone("uses a browser")
 def test_demo_call_survives_region_failures(tmp_path):
     run_demo(tmp_path, "demo_regions.test.mjs", "--regions", "3")
 
 
+def test_demo_starts_three_regions_and_needs_no_admin_token(tmp_path):
+    with demo_at(tmp_path, "--regions", "3") as (_, address):
+
+        def statuses():
+            done = subprocess.run([binary(), "admin", "--address", address, "--json", "regions"], capture_output=True, text=True, check=False)
+            return [region["status"] for region in admin_output(done.returncode, done.stdout or done.stderr)["regions"]]
+
+        Cluster.wait(lambda: statuses() == ["serving"] * 3, 30, "three regions serve")
+        assert admin_status(address) is None
+
+
 def run_demo(tmp_path, name, *arguments):
+    with demo_at(tmp_path, *arguments) as (url, admin_address):
+        run(
+            name,
+            400,
+            FLOTILLA_BIN=str(binary()),
+            FLOTILLA_ADMIN_ADDRESS=admin_address,
+            FLOTILLA_DEMO_URL=url,
+            FLOTILLA_ARTEFACTS=str(ROOT / "artifacts"),
+            FLOTILLA_PYTHON=sys.executable,
+            FLOTILLA_DEMO_CLIENT=str(pathlib.Path(__file__).resolve().parent / "demo_client.py"),
+        )
+
+
+@contextlib.contextmanager
+def demo_at(tmp_path, *arguments):
+    """Runs `flotilla demo`. Yields the URL of its page, and the first node's admin address."""
     port = free_port()
     log = (tmp_path / "demo.txt").open("w+")
     started = time.monotonic()
@@ -106,16 +136,7 @@ def run_demo(tmp_path, name, *arguments):
             time.sleep(0.05)
         assert "is taken" not in pathlib.Path(log.name).read_text(), "each node has ports of its own"
         print(f"URL after {time.monotonic() - started:.1f} s")
-        run(
-            name,
-            400,
-            FLOTILLA_BIN=str(binary()),
-            FLOTILLA_ADMIN_ADDRESS=re.search(r"admin (\S+:\d+)", pathlib.Path(log.name).read_text()).group(1),
-            FLOTILLA_DEMO_URL=url,
-            FLOTILLA_ARTEFACTS=str(ROOT / "artifacts"),
-            FLOTILLA_PYTHON=sys.executable,
-            FLOTILLA_DEMO_CLIENT=str(pathlib.Path(__file__).resolve().parent / "demo_client.py"),
-        )
+        yield url, re.search(r"admin (\S+:\d+)", pathlib.Path(log.name).read_text()).group(1)
     finally:
         before = pathlib.Path(log.name).read_text()
         demo.send_signal(signal.SIGINT)

@@ -124,6 +124,7 @@ async def call(networks, room, **options):
             await asyncio.gather(publisher.end(), viewer.end(), return_exceptions=True)
 
 
+@pytest.mark.long
 @pytest.mark.no_colocation
 def test_viewer_keeps_the_middle_layer_when_its_node_is_killed(networks, room):
     async def scenario():

@@ -246,6 +246,7 @@ def test_all_ports_answer_while_a_node_waits_for_seeds_or_a_majority(hosts):
     first.wait_for_status(3, "unavailable: ", "majority")
 
 
+@pytest.mark.long
 def test_learner_is_not_ready_once_all_voters_are_dead(cloud, hosts):
     form(hosts)
     learner = cloud.add_host()

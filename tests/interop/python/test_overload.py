@@ -103,6 +103,7 @@ def test_node_with_a_full_disk_moves_its_call_and_its_leadership():
         asyncio.run(scenario(*running))
 
 
+@pytest.mark.long
 def test_resume_through_a_node_with_a_full_disk_does_not_move_the_call_again():
     """That node cannot learn of the move. The call fills its new node, so the third node looks better."""
 

@@ -79,6 +79,7 @@ def test_clients_behind_a_stun_only_firewall_join_over_tcp_on_any_node(networks,
     assert changes[0] > 0 and changes[1] == 0, "the second node uses the stored protocol"
 
 
+@pytest.mark.long
 def test_client_that_is_moved_to_a_blocked_tcp_port_continues_over_turn_tls(networks, room):
     async def scenario(inside):
         client = Agent("chromium", [*inside, *CHROMIUM])
