@@ -64,7 +64,7 @@ room:
   # revoke_tokens_on_removal: true
 
 # limit:
-#   # Your load balancers. All clients behind one share its address.
+#   # Your load balancers. Without this, their connections that have no valid token yet share one limit.
 #   proxy_addresses: [10.0.0.0/8]
 
 # Events for your backend, signed with the first API key. See docs/webhooks.md.

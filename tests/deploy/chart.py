@@ -252,6 +252,12 @@ def restricted_pod_security():
     require("secret/" not in created, "the chart creates a Secret despite `existingSecret`")
 
 
+def refuses_inline_keys():
+    """A node refuses `keys` beside the chart's `key_file`, so the chart must fail before it restarts a pod."""
+    output = kube(f"helm template other {CHART} --set config.keys.key=secret 2>&1", check=False)
+    require("config.keys is not allowed" in output, "the chart accepts `config.keys`")
+
+
 def monitoring():
     """The chart installs the dashboard, the alerts and a PodMonitor for the metrics port."""
     # These definitions replace those of the Prometheus Operator, and accept any field.
@@ -282,6 +288,7 @@ def monitoring():
 
 def main():
     step("chart_lint", lambda: kube(f"helm lint --strict --quiet {CHART}"))
+    step("chart_refuses_inline_keys", refuses_inline_keys)
     step("chart_kubernetes", start_kubernetes, always=True)
     step("chart_install", install, always=True)
     secrets = get("secret flotilla", ".data")

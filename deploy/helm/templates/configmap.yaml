@@ -1,3 +1,6 @@
+{{- if get .Values.config "keys" }}
+{{- fail "config.keys is not allowed: put the API keys into the entry keys.yaml of the Secret; see existingSecret" }}
+{{- end }}
 {{- $cluster := dict
   "seeds" (list (printf "%s:7890" (include "flotilla.peers" .)))
   "bootstrap_expect" (int .Values.replicaCount)
