@@ -254,7 +254,7 @@ def restricted_pod_security():
 
 def refuses_inline_keys():
     """A node refuses `keys` beside the chart's `key_file`, so the chart must fail before it restarts a pod."""
-    output = kube(f"helm template other {CHART} --set config.keys.key=secret 2>&1", check=False)
+    output = kube(f"helm template other {CHART} --set config.keys.key=secret", check=False)
     require("config.keys is not allowed" in output, "the chart accepts `config.keys`")
 
 

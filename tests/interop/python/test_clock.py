@@ -5,14 +5,16 @@ import struct
 import subprocess
 import time
 
+import pytest
 from backend import signed
 from cluster import ROOT, Cluster
 from differential.run import play_on
 
-STEP = 3600
+HOUR = 3600
 
 
-def test_creation_time_follows_a_clock_step_that_all_voters_share(room, tmp_path, monkeypatch):
+@pytest.mark.parametrize("step", [HOUR, pytest.param(-HOUR, marks=pytest.mark.long)], ids=["ahead", "back"])
+def test_creation_time_follows_a_clock_step_that_all_voters_share(room, tmp_path, monkeypatch, step):
     shim, page = tmp_path / "shim.so", tmp_path / "page"
     subprocess.run(["cc", "-std=gnu23", "-shared", "-fPIC", "-o", shim, ROOT / "jepsen/shim/shim.c", "-ldl"], check=True)
     page.write_bytes(bytes(4096))
@@ -20,7 +22,7 @@ def test_creation_time_follows_a_clock_step_that_all_voters_share(room, tmp_path
     monkeypatch.setenv("CHAOS_PAGE", str(page))
 
     async def scenario(run):
-        jwt = signed(video={"roomCreate": True}, exp=int(time.time()) + 2 * STEP)
+        jwt = signed(video={"roomCreate": True}, nbf=1, exp=int(time.time()) + 2 * HOUR)
 
         async def error(offset):
             created = await run.api("CreateRoom", jwt=jwt, name=f"{room}-{time.monotonic()}")
@@ -29,9 +31,9 @@ def test_creation_time_follows_a_clock_step_that_all_voters_share(room, tmp_path
         assert await error(0) < 5
         # The page's first field is the offset of the wall clock in nanoseconds.
         with page.open("r+b") as file:
-            file.write(struct.pack("q", STEP * 10**9))
+            file.write(struct.pack("q", step * 10**9))
         deadline = time.monotonic() + 15
-        while (seconds := await error(STEP)) > 5:
+        while (seconds := await error(step)) > 5:
             assert time.monotonic() < deadline, f"the creation time is wrong by {seconds:.0f} s"
             await asyncio.sleep(0.5)
 

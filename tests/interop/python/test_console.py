@@ -339,12 +339,13 @@ def test_dev_links_to_its_console_and_refuses_other_origins():
 
 def test_link_of_the_console_command_signs_in_with_the_generated_token(start):  # noqa: F811
     address = f"127.0.0.1:{free_port()}"
-    server = start(admin={"bind": address}).wait_for()
+    start(admin={"bind": address}).wait_for()
 
     async def scenario():
         async with console_at(address) as console:
             await expect(console.page.get_by_label("Admin token")).to_be_focused()
-            _, output = start("admin", "console", cwd=server.cwd, admin={"bind": address}).outcome()
+            status, output = start("admin", "--address", address, "console").outcome()
+            assert status == 0, output
             tab = await console.page.context.new_page()
             await tab.goto(re.search(r"http://\S+/#token=\S+", output)[0])
             await expect(tab.locator("#health")).to_contain_text("Healthy")
