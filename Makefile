@@ -16,8 +16,10 @@ KILLS = $(TARGET)/debug/chaos failover --faults kill-follower --rounds $(or $(RO
 
 # `make test` leaves out the packages of the system harnesses. They enable no dependency feature of their own,
 # so `make test-system` reuses its whole build. Selecting with `--package` would change features and recompile.
-UNPRIVILEGED := --workspace $(addprefix --exclude ,jepsen bench-commits bench-forward powercut)
-HARNESSES := --workspace $(addprefix --bin ,chaos bench-commits bench-forward powercut)
+# With OPTIMISE=1, all tests use the build of the system tests, so a run of both compiles each crate once.
+WORKSPACE := $(if $(OPTIMISE),--config .cargo/optimised.toml) --workspace
+UNPRIVILEGED := $(WORKSPACE) $(addprefix --exclude ,jepsen bench-commits bench-forward powercut)
+HARNESSES := $(WORKSPACE) $(addprefix --bin ,chaos bench-commits bench-forward powercut)
 
 # Flotilla's own crates are unoptimised by default. These flags optimise them, and reuse the compiled dependencies.
 OPTIMISED := --config .cargo/optimised.toml --workspace
@@ -127,7 +129,7 @@ setup: need-node+python ## install the Debian packages and SDKs for `make test-s
 unit-system: setup build ## run the Rust tests in `system` modules, harness unit tests and doc tests
 	cargo test $(OPTIMISED) $(SYSTEM_TESTS) --no-fail-fast -- system::
 	cargo test $(HARNESSES) --no-fail-fast -- --skip system::
-	cargo test --workspace --doc
+	cargo test $(WORKSPACE) --doc
 
 interop: interop-parallel interop-alone ## test LiveKit's SDKs and browsers against real clusters
 
@@ -150,7 +152,7 @@ interop-long-parallel: setup-long build
 interop-long-alone: setup-long build
 	LIVEKIT_SERVER=$(LIVEKIT) $(PYTEST) -v -m 'long and alone' tests/interop/python
 
-livekit-suite: need-root livekit-suite-build setup build ## run the 50 integration tests of LiveKit's server (ONLY=pattern)
+livekit-suite: need-root livekit-suite-build setup build ## run the 56 integration tests of LiveKit's server (ONLY=pattern)
 	tests/livekit/run.sh $(TARGET)/livekit-suite $(or $(FLOTILLA_BIN),$(TARGET)/debug/flotilla) artifacts/livekit-suite '$(ONLY)'
 
 differential: need-rust+node+python $(if $(LIVEKIT_SERVER),,livekit-suite-build) build ## compare with LiveKit's server (SHORT=1, ONLY=pattern, PLANT=1)

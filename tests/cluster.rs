@@ -22,7 +22,7 @@ const CLUSTER_SECRET: &str = "test cluster secret, long enough";
 const ADMIN_TOKEN: &str = "test admin token";
 
 /// Returns the binary under test: `FLOTILLA_BIN`, or `flotilla` in a parent folder of the test
-/// binary.
+/// binary. With a separate `build.build-dir`, a test binary is outside the target folder, and needs the variable.
 ///
 /// # Errors
 /// Fails if the binary has not been built.
