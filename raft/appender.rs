@@ -128,7 +128,8 @@ pub(crate) async fn append(
     commands: Vec<Bytes>,
     proposers: BTreeSet<NodeId>,
 ) -> impl Future<Output = AppendOutcome> + Send {
-    let at = core.stamp.next(core.history.applied().at);
+    // The state machine keeps the timestamps in order.
+    let at = core.config.clock.steady();
     let (responder, committed, completed) = ProgressResponder::new();
     let submitted = core
         .raft

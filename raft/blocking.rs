@@ -9,6 +9,9 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     if storage.is_simulated() {
+        if let Some(stall) = storage.take_simulated_stall() {
+            tokio::time::sleep(stall).await;
+        }
         return Ok(work());
     }
     tokio::task::spawn_blocking(work).await

@@ -1,16 +1,18 @@
 //! The wall clock for log timestamps, with an offset for tests.
 //!
-//! It serves [`crate::proposer`] (timestamps), [`crate::membership`] (skew) and [`crate::maintenance`]
-//! (deadlines). Consensus itself uses only the runtime's monotonic clock.
+//! It serves [`crate::appender`] (timestamps), [`crate::membership`] (skew) and [`crate::maintenance`]
+//! (deadlines). Consensus itself uses only the runtime's monotonic clock. One wrong clock must not expire rooms
+//! or revocations, so timestamps follow a step only after [`crate::clock_step`] has confirmed it.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use flotilla_model::id::UnixMillis;
 
-/// After a wall clock jump, timestamps are corrected by at most one second every `SLEW_DIVISOR`
-/// seconds. A higher value limits the harm of a wrong clock but slows the correction.
+/// A larger difference from the wall clock is a step.
+pub(crate) const STEP_MIN: Duration = Duration::from_secs(2);
+/// A smaller one is corrected by at most one second every `SLEW_DIVISOR` seconds.
 const SLEW_DIVISOR: u32 = 20;
 
 /// The machine's wall clock, shifted by an offset that is zero outside tests.
@@ -25,36 +27,53 @@ impl Clock {
     /// Returns the current wall-clock time, which may jump.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
-        self.shifted(wall())
+        millis(self.shifted())
     }
 
-    /// Returns the time for timestamps and deadlines. It advances monotonically and slews toward
-    /// the wall clock, so a clock jump cannot expire a room or a token revocation.
+    /// Returns the time for timestamps and deadlines. It advances with the monotonic clock, and follows small
+    /// corrections of the wall clock.
     #[must_use]
     pub fn steady(&self) -> UnixMillis {
         let now = Instant::now();
-        let wall = wall();
-        let mut steady = self
-            .steady
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
+        let wall = self.shifted();
+        let mut steady = self.lock();
         let steady = steady.get_or_insert(SlewedClock {
             at: now,
             reading: wall,
         });
-        self.shifted(steady.advance(now, wall))
+        millis(steady.advance(now, wall))
     }
 
-    fn shifted(&self, time: Duration) -> UnixMillis {
-        let now = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-        let shifted = now.saturating_add(self.offset_ms.load(Ordering::Relaxed));
-        UnixMillis(u64::try_from(shifted).unwrap_or(0))
+    /// Sets [`Self::steady`] to the wall clock.
+    pub(crate) fn step(&self) {
+        *self.lock() = Some(SlewedClock {
+            at: Instant::now(),
+            reading: self.shifted(),
+        });
     }
 
     /// Sets the offset from the system clock, in milliseconds.
     pub fn set_offset(&self, offset_ms: i64) {
         self.offset_ms.store(offset_ms, Ordering::Relaxed);
     }
+
+    fn shifted(&self) -> Duration {
+        let offset_ms = self.offset_ms.load(Ordering::Relaxed);
+        let offset = Duration::from_millis(offset_ms.unsigned_abs());
+        if offset_ms < 0 {
+            wall().saturating_sub(offset)
+        } else {
+            wall() + offset
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<SlewedClock>> {
+        self.steady.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn millis(time: Duration) -> UnixMillis {
+    UnixMillis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Returns the system time since the Unix epoch.
@@ -64,7 +83,7 @@ pub fn wall() -> Duration {
     since_epoch.unwrap_or_default()
 }
 
-/// A clock that follows wall clock jumps gradually. Stores its last reading and the instant of that
+/// A clock that follows the wall clock gradually. Stores its last reading and the instant of that
 /// reading.
 #[derive(Clone, Copy, Debug)]
 struct SlewedClock {
@@ -73,11 +92,15 @@ struct SlewedClock {
 }
 
 impl SlewedClock {
-    /// Advances to `now`, slewing toward the system time `wall`. Returns the new reading.
+    /// Advances to `now`, slewing toward the system time `wall` unless that has stepped. Returns the new reading.
     fn advance(&mut self, now: Instant, wall: Duration) -> Duration {
         let elapsed = now.saturating_duration_since(self.at);
         let expected = self.reading + elapsed;
-        let slew = elapsed / SLEW_DIVISOR;
+        let slew = if wall.abs_diff(expected) > STEP_MIN {
+            Duration::ZERO
+        } else {
+            elapsed / SLEW_DIVISOR
+        };
         self.reading = wall.clamp(expected.saturating_sub(slew), expected + slew);
         self.at = self.at.max(now);
         self.reading
@@ -120,9 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn large_wall_clock_jump_is_applied_gradually() {
-        assert_eq!(errors_ms(86_400), [0, 50, 100, 50, 0, 0]);
-        assert_eq!(errors_ms(-86_400), [0, -50, -100, -50, 0, 0]);
+    fn step_of_the_wall_clock_is_ignored_and_a_correction_is_applied_gradually() {
+        assert_eq!(errors_ms(86_400), [0; 6]);
+        assert_eq!(errors_ms(-86_400), [0; 6]);
+        assert_eq!(errors_ms(1), [0, 50, 100, 50, 0, 0]);
+        assert_eq!(errors_ms(-1), [0, -50, -100, -50, 0, 0]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +31,7 @@ use crate::machine::{Machine, Progress, Raft};
 use crate::maintenance::Maintenance;
 use crate::network::{Addresses, Network};
 use crate::pending::{EncodedCommand, PENDING_MAX, Pending};
-use crate::proposer::{COMMAND_MAX, Driver, Leader, Timestamper};
+use crate::proposer::{COMMAND_MAX, Driver, Leader};
 use crate::reader::{PendingRead, READS_MAX, Reader};
 use crate::status::StateHash;
 use crate::stop::stopped;
@@ -67,7 +67,8 @@ pub(crate) struct Core {
     pub(crate) history: Arc<History>,
     pub(crate) pending: Arc<Pending>,
     pub(crate) progress: Arc<Progress>,
-    pub(crate) stamp: Arc<Timestamper>,
+    /// This node's budget for the state in bytes, or 0 while it is unknown.
+    pub(crate) budget: AtomicU64,
     pub(crate) stop: watch::Sender<bool>,
     /// Serializes membership changes.
     pub(crate) changing: Mutex<()>,
@@ -186,8 +187,9 @@ impl Group {
         let (queue, queued) = mpsc::channel(PENDING_MAX);
         let (reads, waiting) = mpsc::channel(READS_MAX);
         let (appender, batches) = mpsc::channel(appender::QUEUE_MAX);
+        config.clock.step();
         let core = Arc::new(Core {
-            stamp: Arc::new(Timestamper::new(config.clock.clone())),
+            budget: AtomicU64::new(0),
             started_at: config.clock.now(),
             generation: Generation::load(&storage)?,
             has_heard_leader: AtomicBool::new(false),
@@ -400,8 +402,9 @@ impl Group {
         }
     }
 
-    /// Encodes a command for the log, checking its version and size.
+    /// Encodes a command for the log, checking its version, its size and the state's budget.
     fn item(&self, request: RequestId, command: Command) -> Result<EncodedCommand, ProposeError> {
+        self.check_budget(&command)?;
         let entry = LoggedCommand {
             // This timestamp is a placeholder. The leader's timestamp for the whole log entry
             // overrides it.

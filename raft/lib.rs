@@ -10,8 +10,10 @@
 mod appender;
 mod autopilot;
 mod blocking;
+mod budget;
 mod channels;
 mod clock;
+mod clock_step;
 mod config;
 mod connector;
 mod demand;

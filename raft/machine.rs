@@ -7,16 +7,16 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io::{self, Read};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::{BufMut, Bytes, BytesMut};
-use flotilla_model::State;
-use flotilla_model::command::LoggedCommand;
-use flotilla_model::encoding::{decode_entry, decode_snapshot, encode_snapshot};
+use bytes::Bytes;
+use flotilla_model::command::{Command, LoggedCommand};
+use flotilla_model::encoding::{append_snapshot, decode_entry, decode_snapshot};
 use flotilla_model::id::{RequestId, UnixMillis};
 use flotilla_model::interest::Interest;
 use flotilla_model::request::Requests;
+use flotilla_model::{State, size};
 use flotilla_storage::{SnapshotStore, Storage};
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -48,6 +48,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 pub(crate) struct Progress {
     /// Bytes of commands applied since the last Raft snapshot; decides when the next is built.
     pub(crate) bytes_since_snapshot: AtomicU64,
+    /// The estimated memory of the published state. Only the state machine writes it.
+    pub(crate) state_bytes: AtomicUsize,
     /// Cumulative command sizes by log index. The state machine writes them, and the log purge task
     /// reads them.
     sizes: Mutex<Sizes>,
@@ -109,8 +111,6 @@ pub(crate) struct Machine {
     at: UnixMillis,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// Metadata of the Raft snapshot that this machine last loaded or installed.
-    stored: Option<SnapshotMeta>,
 }
 
 /// Changes and results of applied commands that readers and proposers cannot see yet.
@@ -149,12 +149,12 @@ impl Machine {
             snapshots: Snapshots {
                 store: snapshots,
                 storage,
+                newest: Arc::default(),
             },
             state: State::default(),
             at: UnixMillis(0),
             applied: None,
             membership: StoredMembership::default(),
-            stored: None,
         }
     }
 
@@ -170,6 +170,9 @@ impl Machine {
         let mut events = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
             let mut entry = read(id, command)?;
+            if entry.command == Command::StepClockBack {
+                self.at = batch.at;
+            }
             entry.at = self.at;
             let applied = self.state.apply(&entry);
             let bytes = command.len() + weight(&self.state, &entry.command, &applied.events);
@@ -209,6 +212,11 @@ impl Machine {
     /// proposers read their own writes.
     fn publish(&self, unpublished: &mut Unpublished) {
         let state = unpublished.state(&self.history);
+        let bytes = &self.progress.state_bytes;
+        bytes.store(
+            size::after_change(bytes.load(Ordering::Relaxed), &self.history.state(), &state),
+            Ordering::Relaxed,
+        );
         self.demand
             .raise_interested(self.applied.map_or(0, |id| id.index), || {
                 let events = unpublished
@@ -294,12 +302,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             .snapshots
             .run_blocking(move || decode(&encoded))
             .await?;
-        // Skip saving a Raft snapshot that is already on disk. After a restart, openraft reinstalls
-        // the stored snapshot.
-        if self.stored.as_ref() != Some(meta) {
-            self.snapshots.save(meta.clone(), data).await?;
-            self.stored = Some(meta.clone());
-        }
+        self.snapshots.save(meta.clone(), data).await?;
         self.progress
             .bytes_since_snapshot
             .store(0, Ordering::Relaxed);
@@ -307,6 +310,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.at = at;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
+        let bytes = size::after_change(0, &State::default(), &self.state);
+        self.progress.state_bytes.store(bytes, Ordering::Relaxed);
         self.history.replace(Applied {
             state: Arc::new(published_state(&self.state)),
             log_index: self.applied.map(|id| id.index),
@@ -316,9 +321,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let snapshot = self.snapshots.load().await?;
-        self.stored = snapshot.as_ref().map(|snapshot| snapshot.meta.clone());
-        Ok(snapshot)
+        self.snapshots.load().await
     }
 }
 
@@ -383,6 +386,9 @@ fn published_state(state: &State) -> State {
 struct Snapshots {
     store: SnapshotStore,
     storage: Storage,
+    /// The last log id of the stored snapshot, if there is one. openraft builds a snapshot in one task
+    /// while it installs the leader's in another, so each save holds this lock.
+    newest: Arc<Mutex<Option<Option<LogId>>>>,
 }
 
 impl Snapshots {
@@ -396,16 +402,31 @@ impl Snapshots {
             .map_err(io::Error::other)?
     }
 
+    /// Stores a snapshot, unless the stored one is as new. The log may be purged up to that one.
     async fn save(&self, meta: SnapshotMeta, data: Bytes) -> io::Result<()> {
-        let meta = proto::SnapshotMeta::from(&meta).encode_to_vec();
-        let store = self.store.clone();
-        self.run_blocking(move || Ok(store.save(&meta, &data)?))
-            .await
+        let Self { store, newest, .. } = self.clone();
+        self.run_blocking(move || {
+            let mut newest = newest.lock().unwrap_or_else(PoisonError::into_inner);
+            if *newest < Some(meta.last_log_id) {
+                store.save(&proto::SnapshotMeta::from(&meta).encode_to_vec(), &data)?;
+                *newest = Some(meta.last_log_id);
+            }
+            Ok(())
+        })
+        .await
     }
 
     async fn load(&self) -> io::Result<Option<Snapshot>> {
-        let store = self.store.clone();
-        self.run_blocking(move || read_snapshot(&store)).await
+        let Self { store, newest, .. } = self.clone();
+        self.run_blocking(move || {
+            let snapshot = read_snapshot(&store)?;
+            // A save that holds the lock records a newer id itself, and may take long.
+            if let Ok(mut newest) = newest.try_lock() {
+                *newest = (*newest).max(snapshot.as_ref().map(|one| one.meta.last_log_id));
+            }
+            Ok(snapshot)
+        })
+        .await
     }
 }
 
@@ -426,12 +447,8 @@ fn read_snapshot(store: &SnapshotStore) -> io::Result<Option<Snapshot>> {
 }
 
 pub(crate) fn encode(at: UnixMillis, state: &State) -> Bytes {
-    let body = encode_snapshot(state);
-    let mut bytes = BytesMut::with_capacity(9 + body.len());
-    bytes.put_u8(SNAPSHOT_VERSION);
-    bytes.put_u64(at.0);
-    bytes.put_slice(&body);
-    bytes.freeze()
+    let header = [&[SNAPSHOT_VERSION][..], &at.0.to_be_bytes()].concat();
+    append_snapshot(header, state).into()
 }
 
 fn decode(bytes: &[u8]) -> io::Result<(UnixMillis, State)> {
@@ -453,7 +470,6 @@ fn decode(bytes: &[u8]) -> io::Result<(UnixMillis, State)> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_model::command::Command;
     use flotilla_model::encoding::{VERSION, encode_entry};
 
     use super::*;

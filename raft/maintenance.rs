@@ -14,7 +14,7 @@ use crate::error::ProposeError;
 use crate::group::Group;
 use crate::interval::aligned_interval;
 use crate::stop::stopped;
-use crate::{expedite, timers};
+use crate::{budget, clock_step, expedite, timers};
 
 /// Interval between checks for expired deadlines.
 const EXPIRE_TICK: Duration = Duration::from_millis(100);
@@ -34,6 +34,8 @@ impl Maintenance {
             () = stopped(&mut stop) => {}
             () = timers::run(&self.group.core) => {}
             () = expedite::run(&self.group.core) => {}
+            () = clock_step::run(&self.group) => {}
+            () = budget::announce(&self.group) => {}
             () = self.announce() => {}
             () = self.expire() => {}
             () = self.snapshots() => {}

@@ -266,7 +266,7 @@ impl Core {
     }
 
     /// Requests the identity, clock and known leader of the node at `address`.
-    async fn hello(&self, address: &str) -> Result<proto::HelloResponse, Status> {
+    pub(crate) async fn hello(&self, address: &str) -> Result<proto::HelloResponse, Status> {
         let mut client = self
             .membership_client(address)
             .map_err(Status::unavailable)?;

@@ -98,6 +98,11 @@ impl Pending {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the total size of the pending commands.
+    pub(crate) fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
     /// Registers a caller for `item`. Returns `None` if the table is full.
     pub(crate) fn register(self: &Arc<Self>, item: &EncodedCommand) -> Option<Ticket> {
         let (sender, reply) = oneshot::channel();

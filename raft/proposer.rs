@@ -10,17 +10,15 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_model::id::{NodeId, RequestId, UnixMillis};
+use flotilla_model::id::{NodeId, RequestId};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::clock::Clock;
 use crate::error::ProposeError;
 use crate::interval::aligned_interval;
 use crate::leader_stream::{AppendOutcome, Forwarder, QueuedBatch, enqueue};
@@ -47,31 +45,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// and this node still has not.
 const OVERDUE_TICK: Duration = Duration::from_millis(500);
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
-
-/// Generates monotonic batch timestamps on this node. The state machine enforces monotonicity
-/// across leaders.
-#[derive(Default)]
-pub(crate) struct Timestamper {
-    clock: Clock,
-    last: AtomicU64,
-}
-
-impl Timestamper {
-    pub(crate) fn new(clock: Clock) -> Self {
-        // Read the slewed clock once, to initialize it from the wall clock at startup.
-        let _ = clock.steady();
-        Self {
-            clock,
-            last: AtomicU64::new(0),
-        }
-    }
-
-    /// Returns a timestamp no earlier than `applied` or any previous result.
-    pub(crate) fn next(&self, applied: UnixMillis) -> UnixMillis {
-        let now = self.clock.steady().max(applied).0;
-        UnixMillis(self.last.fetch_max(now, Ordering::Relaxed).max(now))
-    }
-}
 
 struct CompletedBatch {
     items: Vec<EncodedCommand>,
@@ -279,24 +252,5 @@ impl Running {
         for item in items.into_iter().rev() {
             self.ready.push_front(item);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn log_timestamps_never_decrease_when_the_clock_jumps_back() {
-        let clock = Clock::default();
-        let stamp = Timestamper::new(clock.clone());
-        let first = stamp.next(UnixMillis(0));
-        clock.set_offset(-3_600_000);
-        let second = stamp.next(UnixMillis(0));
-        assert!(second >= first);
-        let applied = UnixMillis(second.0 + 10_000_000);
-        let third = stamp.next(applied);
-        assert_eq!(third, applied);
-        assert!(stamp.next(UnixMillis(0)) >= third);
     }
 }

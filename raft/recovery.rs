@@ -1,7 +1,7 @@
 //! Disaster recovery: copies a group's state, and creates a new group of one voter from a copy.
 //!
 //! The new group has a higher generation. Former members that meet it set their data aside
-//! ([`crate::verify`]). See `docs/adr/2026-12-30-disaster-recovery.md`.
+//! ([`crate::verify`]). See `docs/adr/disaster-recovery.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

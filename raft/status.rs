@@ -123,6 +123,14 @@ impl Group {
         self.core.config.clock.now().max(applied)
     }
 
+    /// Returns the present in the log's own time. Use it for the age of a timestamp from the log, because the wall
+    /// clock may have stepped since.
+    #[must_use]
+    pub fn log_time(&self) -> UnixMillis {
+        let applied = self.core.history.applied().at;
+        self.core.config.clock.steady().max(applied)
+    }
+
     /// Returns the leader, if known, and the voters. Cheap enough for frequent polling.
     #[must_use]
     pub fn voters(&self) -> (Option<NodeId>, BTreeSet<NodeId>) {

@@ -1,7 +1,7 @@
 //! The certificates for mutual TLS between nodes, and the error for a peer that has others.
 //!
 //! By default the cluster secret determines the key of a certificate authority. Every node derives
-//! that key, and signs its own certificate. See `docs/adr/2026-12-30-cluster-tls.md`.
+//! that key, and signs its own certificate. See `docs/adr/cluster-tls.md`.
 
 use std::error::Error;
 use std::num::NonZeroU32;

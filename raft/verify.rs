@@ -1,6 +1,6 @@
 //! Compares a data directory with what the other nodes know of it.
 //!
-//! See `docs/adr/2026-12-30-autopilot.md`.
+//! See `docs/adr/membership.md`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -7,12 +7,10 @@ use flotilla_model::State;
 use flotilla_model::command::Command;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::participant::Participant;
+use flotilla_model::size::record_bytes;
 
 /// Estimated size of a typical state change event, in bytes.
 const EVENT_BYTES: usize = 512;
-/// Estimated overhead of a map entry in bytes: its string allocation plus its share of a map at
-/// two-thirds load.
-const MAP_ENTRY_BYTES: usize = 96;
 
 /// Estimates the bytes of memory that a buffered state change retains, excluding the command.
 /// `state` is the state after the change.
@@ -44,29 +42,6 @@ pub(crate) fn weight(state: &State, command: &Command, events: &[Event]) -> usiz
         + room.map_or(0, |room| room.metadata.len())
         + unseen.map_or(0, |record| record_bytes(record))
         + changed.map(record_bytes).sum::<usize>()
-}
-
-/// Estimates the size in bytes of a participant's client-controlled fields.
-fn record_bytes(participant: &Participant) -> usize {
-    let entries =
-        |sizes: &mut dyn Iterator<Item = usize>| sizes.map(|size| MAP_ENTRY_BYTES + size).sum();
-    let attributes = participant.attributes.iter();
-    let permitted = &participant.subscription_permission.allowed;
-    let permitted_tracks = permitted.values().flatten().flatten();
-    let explicit = participant.subscriptions.explicit.keys();
-    let parts: [usize; 6] = [
-        entries(&mut attributes.map(|(key, value)| key.len() + value.len())),
-        entries(&mut permitted.keys().map(|identity| identity.as_str().len())),
-        entries(&mut permitted_tracks.map(|track| track.as_str().len())),
-        entries(&mut explicit.map(|track| track.as_str().len())),
-        // Count only the map keys, because clones of a participant share the tracks and the data
-        // blob contents.
-        entries(&mut participant.tracks.keys().map(|track| track.as_str().len())),
-        entries(&mut participant.data_blobs.keys().map(Vec::len)),
-    ];
-    let other_entries = participant.data_tracks.len()
-        + 2 * (participant.data_subscriptions.len() + participant.forwards.len());
-    participant.metadata.len() + other_entries * MAP_ENTRY_BYTES + parts.iter().sum::<usize>()
 }
 
 fn record_of(change: &RoomEvent) -> Option<&Participant> {
@@ -135,7 +110,7 @@ mod tests {
                 allowed: names.collect(),
             },
         };
-        let heavy = 1000 * MAP_ENTRY_BYTES;
+        let heavy = 1000 * 96;
         assert!(apply(&mut state, 4, permission) > heavy);
         assert!(apply(&mut state, 5, rename("two")) > heavy);
     }

@@ -105,7 +105,7 @@ pub enum OpenError {
     #[error(
         "the data directory {} has format {found}, but this build reads only format {supported}; \
          the folder was not changed: run the build that wrote it, or start with an empty \
-         cluster.data_dir (see Upgrading in docs/operations.md)",
+         cluster.data_dir (see docs/upgrading.md)",
         path.display()
     )]
     Format {

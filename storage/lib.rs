@@ -294,6 +294,16 @@ impl Storage {
         self.inner.layout.disk.is_simulated()
     }
 
+    /// Returns how long the next blocking call must wait on a simulated disk, as a stalled thread would.
+    #[must_use]
+    pub fn take_simulated_stall(&self) -> Option<std::time::Duration> {
+        match &self.inner.layout.disk {
+            Disk::System => None,
+            #[cfg(feature = "simulation")]
+            Disk::Simulated(disk) => disk.take_stall(),
+        }
+    }
+
     /// Returns the failure state and commit latency.
     pub fn health(&self) -> Health {
         self.inner.health.report()

@@ -75,6 +75,7 @@ struct State {
     /// Whether syncs report success without persisting data.
     ignores_syncs: bool,
     latency: (Duration, Duration),
+    stall: Option<Duration>,
     stats: DiskStats,
 }
 
@@ -132,6 +133,7 @@ impl SimulatedDisk {
             sync_fails: None,
             ignores_syncs: false,
             latency: (Duration::from_micros(200), Duration::from_millis(2)),
+            stall: None,
             stats: DiskStats::default(),
         };
         Self {
@@ -176,6 +178,15 @@ impl SimulatedDisk {
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.state().on
+    }
+
+    /// Delays the next blocking call, such as the build of a snapshot, while all else continues.
+    pub fn stall_next_call(&self, duration: Duration) {
+        self.state().stall = Some(duration);
+    }
+
+    pub(crate) fn take_stall(&self) -> Option<Duration> {
+        self.state().stall.take()
     }
 
     /// Sets the minimum and maximum commit latency.

@@ -1,6 +1,7 @@
 //! Checks the repository's structure and language by reading its sources as text.
 //!
-//! This file enforces the crate layers of `docs/architecture.md`, the purity of the sans-IO crates,
+//! This file enforces the crate layers of `docs/internals/architecture.md`, the purity of the
+//! sans-IO crates,
 //! module headers and the changelog's format. Run it with `make check`.
 
 use std::collections::BTreeSet;

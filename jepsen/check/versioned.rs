@@ -1,7 +1,7 @@
 //! Linearizability checker for registers whose responses carry a version. It sorts instead of
 //! searching, and checks hundreds of thousands of operations in under a second.
 //!
-//! The rules for one key (`docs/testing.md` names their sources):
+//! The rules for one key (`jepsen/README.md` names their sources):
 //!
 //! - Each version belongs to one write.
 //! - A read returns the last write at or below its version.

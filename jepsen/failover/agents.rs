@@ -31,7 +31,7 @@ pub(crate) enum Kind {
     Chromium,
     /// `livekit-client` in Firefox.
     Firefox,
-    /// The stand-in for the Swift SDK, in Chromium.
+    /// The mock of the Swift SDK, in Chromium.
     Swift,
 }
 

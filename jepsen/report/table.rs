@@ -1,4 +1,4 @@
-//! The table of `chaos matrix`, as in `docs/results`: how often each kind of fault was injected, and for
+//! The table of `chaos matrix`: how often each kind of fault was injected, and for
 //! how long writes and media stopped.
 
 use std::collections::BTreeMap;

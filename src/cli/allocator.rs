@@ -1,8 +1,14 @@
 //! The global allocator: mimalloc for small blocks, `mmap` for large ones.
 //!
 //! mimalloc zeroes a large block eagerly, and retains freed blocks while the process is idle. An
-//! anonymous mapping uses memory only for written pages, and only until it is freed. See
-//! `docs/adr/2026-12-25-mmap-for-large-allocations.md`.
+//! anonymous mapping uses memory only for written pages, and only until it is freed.
+//!
+//! With glibc's allocator, a fifth of a commit's CPU time is allocation, because runtime threads
+//! free each other's blocks. jemalloc is no faster than mimalloc without tuning.
+//!
+//! The process disables transparent huge pages, which would more than double an idle node's memory
+//! and speed up no commit. `MIMALLOC_ALLOW_THP=1` keeps them. The `runtime-stats` feature of
+//! openraft stays off too, because its histogram takes 26 MB.
 
 #![expect(unsafe_code, reason = "an allocator hands out raw memory")]
 

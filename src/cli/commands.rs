@@ -23,6 +23,8 @@ pub(crate) mod dev;
 mod doctor;
 mod keys;
 mod livekit;
+#[cfg(test)]
+mod manual;
 mod node;
 mod recovery;
 mod region;

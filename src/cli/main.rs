@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use allocator::Allocator;
 
 /// The global allocator, based on mimalloc. Allocation speed matters, because each Raft commit
-/// allocates hundreds of times per node. See `docs/adr/2026-11-24-mimalloc.md`.
+/// allocates hundreds of times per node. See [`allocator`].
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 

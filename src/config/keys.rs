@@ -131,13 +131,13 @@ const KEYS: &[Key] = &[
         "keys",
         "map: API key → secret",
         "{}",
-        "API keys. Secrets have 16 characters or more on a node with a public address, and 6 or more in a cluster; `development` accepts any. The first key signs refreshed tokens. Give the same keys to all nodes; SIGHUP reloads them; operations.md explains how to rotate a key.",
+        "API keys. Secrets have 16 characters or more on a node with a public address, and 6 or more in a cluster; `development` accepts any. Give the same keys to all nodes; SIGHUP reloads them; operations.md explains how to rotate a key.",
     )),
     node(
         "key_file",
         "path",
         "none",
-        "YAML file with a map as in `keys`. A node applies a change within 4 s. On a single node it replaces `keys`, and in a cluster it adds to them.",
+        "YAML file with a map as in `keys`. A node applies a change within 4 s. On a single node it replaces `keys`; a cluster refuses both together.",
     ),
     node(
         "region",
@@ -324,7 +324,7 @@ const KEYS: &[Key] = &[
         "limit.max_attributes_size",
         "bytes",
         "65536",
-        "Attribute names and values in one token or request, without `lk.` attributes. 0: the upper bound of 256 KiB per participant.",
+        "Names and values of the attributes of a participant or an agent dispatch, without `lk.` attributes. 0: the upper bound of 256 KiB per participant.",
     ),
     cluster(
         "limit.max_room_name_length",
@@ -384,7 +384,7 @@ const KEYS: &[Key] = &[
         "limit.shard_load_percent",
         "number",
         "85",
-        "A media thread that works this share of the time gets no new room; its pressure is then 70. Other nodes get the room, or its client gets 503. 0: a lack of CPU time refuses, sheds and moves nothing.",
+        "A media thread that works this share of the time gets no new room; its pressure is then 70. Other nodes get the room, or its client gets 503. 0 disables CPU overload protection.",
     ),
     node(
         "limit.subscription_limit_audio",
@@ -438,7 +438,7 @@ const KEYS: &[Key] = &[
         "limit.max_connections_per_address",
         "number",
         "2000",
-        "Maximum concurrent connections per IPv4 address or IPv6 /64 network. Loopback is exempt. 0: no limit.",
+        "Maximum concurrent connections without a valid token, per IPv4 address or IPv6 /64 network. Loopback is exempt. 0: no limit.",
     ),
     list(node(
         "limit.proxy_addresses",
@@ -475,6 +475,12 @@ const KEYS: &[Key] = &[
         "bytes",
         "268435456",
         "Maximum size of the signal responses queued for all clients. Above it, slow clients with long queues are disconnected. 0: no limit.",
+    ),
+    node(
+        "limit.max_state_size",
+        "bytes",
+        "an eighth of the node's memory",
+        "Budget for the rooms, participants, trunks and other records that every node of a region holds. The smallest value in the region applies. Changes beyond it get `resource_exhausted`.",
     ),
     node(
         "limit.max_data_blob_key_length",
@@ -773,8 +779,8 @@ const KEYS: &[Key] = &[
     node(
         "admin.token",
         "text",
-        "none",
-        "Token that admin calls must carry, 8 characters or more. Needed unless `admin.bind` is a loopback address or mutual TLS is set.",
+        "generated into `admin.token` in the data directory",
+        "Token that admin calls must carry, 8 characters or more. Set it if `admin.bind` is no loopback address. Mutual TLS, `development` and `demo.enabled` need none.",
     ),
     node(
         "admin.token_file",

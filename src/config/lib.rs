@@ -177,9 +177,9 @@ pub struct Config {
     pub bind_addresses: Vec<IpAddr>,
     /// HTTP port shared with other nodes of the machine.
     pub shared_port: Option<u16>,
-    /// API keys. The first one signs refreshed tokens.
+    /// API keys. A running node takes them out, so that it keeps no copy of a removed one.
     pub keys: Vec<ApiKey>,
-    /// The file that has some or all of `keys`.
+    /// The file that has `keys`.
     pub key_file: Option<PathBuf>,
     /// Whether development mode is on. It enables debug logs and loopback media addresses, and
     /// allows short API secrets.
@@ -383,6 +383,13 @@ impl Config {
         let services = yaml::deserialize(root)?;
         let mut keys = parse_keys(&file.keys)?;
         if let Some(path) = &file.key_file {
+            // A single node has dropped `keys` by now, as LiveKit does. They must not come back with a cluster.
+            if !keys.is_empty() {
+                return Err(ConfigError::value(
+                    "key_file",
+                    "cannot be used together with `keys` or LIVEKIT_KEYS: move the keys that are still valid into the file",
+                ));
+            }
             let tree = yaml::parse(&path.display().to_string(), &read(path)?)?;
             let Value::Mapping(map) = tree else {
                 return Err(ConfigError::value(
@@ -390,7 +397,7 @@ impl Config {
                     "the file must hold a map of API key to secret",
                 ));
             };
-            keys.extend(parse_keys(&map)?);
+            keys = parse_keys(&map)?;
         }
         discovery::check_seeds(&file.cluster.seeds, file.cluster.bootstrap_expect)?;
         let shards = shards::count(file.rtc.shards)?;
@@ -474,7 +481,7 @@ impl Config {
                 None => bind_addresses.clone(),
             },
             connectivity,
-            services: Services::new(services, &keys)?,
+            services: Services::new(services, &keys, &mut ignored)?,
             bind_addresses,
             shared_port: file.shared_port,
             keys,

@@ -82,6 +82,8 @@ pub struct NodeLimits {
     pub max_unread_size: usize,
     /// Maximum bytes of signal responses queued for all clients.
     pub max_unread_memory: usize,
+    /// Budget for the replicated state, in bytes. 0 derives it from the node's memory.
+    pub max_state_size: usize,
     /// Maximum length of a data blob key, in bytes.
     #[serde(deserialize_with = "limit")]
     pub max_data_blob_key_length: usize,
@@ -149,6 +151,7 @@ impl Default for NodeLimits {
             max_request_memory: 128 * 1024 * 1024,
             max_unread_size: 4 * 1024 * 1024,
             max_unread_memory: 256 * 1024 * 1024,
+            max_state_size: 0,
             max_data_blob_key_length: 256,
             max_data_blobs_size: 64_000,
             num_tracks: 0,

@@ -62,7 +62,7 @@ fn cell(text: &str) -> String {
     text.replace('|', "\\|")
 }
 
-/// Renders the support status of each LiveKit 1.14 key, for `docs/migrating-from-livekit.md`.
+/// Renders the support status of each LiveKit 1.14 key, for the compatibility and migration pages.
 #[must_use]
 pub fn livekit_table() -> String {
     let mut table = String::from("| key | here |\n|---|---|\n");

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use flotilla_model::limit;
+use flotilla_model::limit::{self, REVOCATION_MS};
 use flotilla_model::webhook::Webhook;
 use flotilla_net::network::Network;
 use flotilla_signal::config::{IngressConfig, RecordingConfig, RoomTemplate};
@@ -13,6 +13,7 @@ use http::Uri;
 use serde::Deserialize;
 
 use super::{ApiKey, ConfigError, access};
+use crate::strict::Ignored;
 
 /// LiveKit's open server does not send these events, and a receiver may fail on an unknown one.
 const AGENT_JOB_EVENTS: [&str; 3] = ["agent_job_pending", "agent_job_started", "agent_job_ended"];
@@ -32,6 +33,8 @@ pub struct Services {
     pub data_tracks: bool,
     /// Whether `RemoveParticipant` revokes tokens even if the request has no `revoke_token_ts`.
     pub revoke_tokens_on_removal: bool,
+    /// The value of `token_revocation.enabled`.
+    pub has_token_revocation: bool,
     /// Whether a job that fails on a connected worker runs again.
     pub restart_failed_agent_jobs: bool,
     /// Number of logged participants from which further clients that may not publish join as viewers.
@@ -73,6 +76,14 @@ pub(crate) struct ServicesFile {
     limit: LimitSection,
     recording: RecordingSection,
     ingress: IngressConfig,
+    token_revocation: TokenRevocationSection,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct TokenRevocationSection {
+    enabled: bool,
+    ttl: Option<crate::value::Period>,
 }
 
 #[derive(Deserialize, Default)]
@@ -140,7 +151,19 @@ impl RecordingSection {
 }
 
 impl Services {
-    pub(crate) fn new(file: ServicesFile, keys: &[ApiKey]) -> Result<Self, ConfigError> {
+    pub(crate) fn new(
+        file: ServicesFile,
+        keys: &[ApiKey],
+        ignored: &mut Vec<Ignored>,
+    ) -> Result<Self, ConfigError> {
+        if (file.token_revocation.ttl.as_ref())
+            .is_some_and(|ttl| ttl.0.as_millis() > REVOCATION_MS.into())
+        {
+            ignored.push(Ignored::new(
+                "token_revocation.ttl",
+                "a revocation is kept for 30 days",
+            ));
+        }
         let mut webhooks = file.webhook;
         if file.development {
             webhooks.allow_own_addresses.get_or_insert(true);
@@ -215,6 +238,7 @@ impl Services {
             room_presets,
             data_tracks: file.enable_data_tracks.unwrap_or(true),
             revoke_tokens_on_removal: file.room.revoke_tokens_on_removal,
+            has_token_revocation: file.token_revocation.enabled,
             restart_failed_agent_jobs: file.room.restart_failed_agent_jobs,
             audience_after: file.room.audience_after.unwrap_or(500),
             colocate_up_to: file.room.colocate_up_to.unwrap_or(16),

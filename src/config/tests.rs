@@ -417,14 +417,50 @@ fn documented_limits_match_the_config_keys_and_metric_names() {
 }
 
 #[test]
-fn livekit_migration_guide_contains_the_current_table_of_config_keys() {
-    let page = include_str!("../../docs/migrating-from-livekit.md");
-    let table = super::reference::livekit_table();
-    assert!(!table.contains("unknown"), "{table}");
-    assert!(
-        page.ends_with(&table),
-        "replace the table by `flotilla config-reference --livekit`"
-    );
+fn livekit_migration_guide_lists_the_keys_without_effect() {
+    let all = super::reference::livekit_table();
+    assert!(!all.contains("unknown"), "{all}");
+    let mut groups = std::collections::BTreeMap::<&str, Vec<&str>>::new();
+    for row in all.lines() {
+        if let Some((key, reason)) = row.trim_matches(['|', ' ']).split_once(" | no effect: ") {
+            groups.entry(reason).or_default().push(key);
+        }
+    }
+    let rows: Vec<_> = groups
+        .iter()
+        .map(|(reason, keys)| format!("| {} | {reason} |", keys.join(", ")))
+        .collect();
+    let table = format!("| keys | reason |\n|---|---|\n{}\n", rows.join("\n"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/migrating-from-livekit.md");
+    let page = std::fs::read_to_string(&path).expect("is readable");
+    let marker = "<!-- A test generates the rest of this page. -->\n\n";
+    let (guide, stored) = page.split_once(marker).expect("has the marker");
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(&path, format!("{guide}{marker}{table}")).expect("is writable");
+    } else {
+        assert!(stored == table, "run this test with UPDATE_DOCS=1");
+    }
+}
+
+#[test]
+fn commented_configuration_has_only_keys_with_an_effect() {
+    let sample = include_str!("../../deploy/flotilla.yaml");
+    // Enable the optional settings too. Their lines have a key of lowercase letters after `# `.
+    let is_key = |text: &str| {
+        let mut letters = text.trim_start().chars();
+        letters.all(|letter| letter.is_ascii_lowercase() || "_3".contains(letter))
+    };
+    let enabled: Vec<_> = sample
+        .lines()
+        .map(|line| match line.replacen("# ", "", 1) {
+            bare if bare.split_once(':').is_some_and(|(key, _)| is_key(key)) => bare,
+            _ => line.to_owned(),
+        })
+        .collect();
+    for text in [sample, &enabled.join("\n")] {
+        let root = super::yaml::parse("the sample", text).expect("is YAML");
+        assert!(strict::check(&root, true).expect("is known").is_empty());
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Chooses a region's voters, and removes dead nodes. It runs on the Raft leader.
 //!
 //! Each change adds at most one voter and removes at most one. A new voter must have caught up, so
-//! no change lowers the number of voters that respond. See `docs/adr/2026-12-30-autopilot.md`.
+//! no change lowers the number of voters that respond. See `docs/adr/membership.md`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 //! The node asks every address of its seeds for an [`Announcement`]. It bootstraps only if all of
 //! them answer, none has a cluster, all have found the same nodes, and its own id is the lowest.
 //! A node's set of found nodes only grows, so two nodes never pass this test for different sets.
-//! `node/run/discovery.rs` performs the I/O. See `docs/adr/2026-12-30-bootstrap.md`.
+//! `node/run/discovery.rs` performs the I/O. See `docs/adr/membership.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

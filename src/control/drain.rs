@@ -14,6 +14,10 @@ use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 
 use crate::placement::is_small;
 
+mod completion;
+
+pub use completion::{Closer, Remaining, waits_for};
+
 /// Interval at which a serving node checks whether it should drain.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two batches of participant moves during a drain.

@@ -2,7 +2,7 @@
 //!
 //! A small room stays on one node, which saves the relays. Nodes with the same state make the same
 //! choice, so clients that arrive together need no agreement. `node/api/forwarder.rs` passes the
-//! client's connection on. See `docs/adr/2026-12-30-colocation.md`.
+//! client's connection on. See `docs/adr/colocation.md`.
 
 use std::cmp::Reverse;
 

@@ -9,7 +9,16 @@
 //! | [`DEGRADED`] | Video drops to its lowest layer. | [`shed`] |
 //! | [`MAX`] | The rooms that have added the load pause. A sick node drains. | [`shed`], [`sickness`] |
 //!
-//! `node/control/pressure.rs` feeds a [`Gauge`]. See `docs/adr/2027-01-03-pressure.md`.
+//! `node/control/pressure.rs` feeds a [`Gauge`]. See `docs/adr/pressure.md`.
+//!
+//! Waiting times are medians of two seconds, so a single stall changes nothing. A new participant's
+//! expected load counts before its media starts. The file cache counts as free memory. `sessions`,
+//! `commits`, `limits` and `disk_space` give at most 70, `cpu_limit` 80, and `memory` 90.
+//!
+//! A node is *starved* if it lacks CPU time with at most 1,000 datagrams a second on each media
+//! thread. It would take seconds even to pass a client on. So it fails `/readyz` once it has no
+//! participant, has got at most 0.02 cores for 10 s, and another node is below [`SPARE`]. No flood
+//! of requests can cause that on a healthy node.
 
 use std::collections::VecDeque;
 use std::fmt;

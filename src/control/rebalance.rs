@@ -2,6 +2,17 @@
 //!
 //! The node asks a room's clients to resume, and passes their resumes on ([`crate::placement`]). It serves each
 //! client until another node has taken over. `node/control/rebalance.rs` calls [`Plan`].
+//!
+//! Rooms leave a node that is sick, is overloaded by media, has paused rooms, or reads media only
+//! every 180 ms. Paused rooms go first, and then those that arrived last. A room with most of a
+//! thread's load stays, unless the node is starved.
+//!
+//! Unless the node is sick, the highest share that applies limits the rooms that move at once:
+//!
+//! - always: a sixteenth, plus one;
+//! - with paused rooms: a fifth, plus one;
+//! - to a node whose pressure is below 27: half, divided by the number of peers, plus one;
+//! - with paused rooms, and over twice the receiver's rooms: all above the region's mean.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

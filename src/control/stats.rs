@@ -2,7 +2,7 @@
 //!
 //! The node's `stats` task owns the [`History`], and passes in the samples of the shards. A query
 //! collects parts of it from all nodes, and [`diagnosis`] names the bad hop. Nothing enters the Raft log.
-//! See `docs/adr/2026-12-31-call-statistics.md`.
+//! See `docs/adr/call-statistics.md`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;

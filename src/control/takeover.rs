@@ -1,4 +1,4 @@
-//! Chooses how a new home takes over a participant's connections. See `docs/takeover.md`.
+//! Chooses how a new home takes over a participant's connections. See `docs/internals/takeover.md`.
 //!
 //! A new home continues with the SRTP indices and DTLS record numbers that follow those in a
 //! connection snapshot. Two homes that restore the same snapshot would reuse nonces (RFC 3711

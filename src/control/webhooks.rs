@@ -6,6 +6,11 @@
 //!
 //! `node::api::webhooks` supplies the replicated queue and the outcomes. The schedule exists only
 //! in the leader's memory. A new leader resends all unconfirmed events.
+//!
+//! The leader starts with 16 concurrent requests, and each success adds one, up to 512. A failure
+//! halves that number, and each response that is much slower than the fastest lowers it. Requests
+//! that are older than 250 ms count only against the maximum of 512. After 16 failures in a row,
+//! rooms that have reached the longest pause are retried one per second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -8,6 +8,23 @@
 //! Only a probe raises the layers, and only a persistent queue or loss lowers them. A low estimate
 //! alone lowers nothing, because key frames and a busy client cause low estimates too.
 //! See `docs/media.md`.
+//!
+//! The reaction depends on what the feedback shows:
+//!
+//! - Overload, a link that delivers clearly less than it is offered: the layer stops, the queue
+//!   drains, and sending continues at 85 % of the delivered rate.
+//! - Congestion, a queue of 60 ms or 10 % loss: the layers fall if the estimate is below their
+//!   rate.
+//! - No feedback, although the client sends other RTCP: video pauses, and probes start.
+//! - An outage, with losses or delay that end at once: the layers stay.
+//!
+//! On a narrow link, video retransmissions get the unused part of the estimate, and at least a
+//! quarter of the media rate. Audio is not retransmitted while video is paused, and only once from
+//! 15 % loss.
+//!
+//! A client without transport-cc or RTX gets no probes. It starts at the top layer, which a falling
+//! REMB or 20 % reported loss lowers. The estimate is part of the takeover snapshot. Dynacast
+//! follows what subscribers ask for, not what fits, so that a layer is ready when a link widens.
 
 pub mod allocator;
 mod backoff;

@@ -1,7 +1,7 @@
 //! Which shard gets a datagram, when a node's shards share one UDP port.
 //!
 //! [`Engine::owns`](crate::engine::Engine::owns) decides that. [`FlowTable`] only remembers its answers, so a
-//! missing or stale entry costs time and loses nothing. See `docs/adr/2027-01-03-one-udp-port.md`.
+//! missing or stale entry costs time and loses nothing. See `docs/adr/one-udp-port.md`.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

@@ -2,7 +2,10 @@
 //!
 //! A transport cannot drop the bytes that it has accepted, so a [`SendWindow`] limits them by their
 //! measured delay. Other messages wait in a [`LossyQueue`], which drops them by age.
-//! See `docs/adr/2026-12-29-lossy-queue-delay.md`.
+//!
+//! A limit in bytes would be too large for a narrow link, and too small for a large frame on a wide
+//! one. LiveKit drops new packets above the product of rate and target latency, which truncates
+//! every frame that is larger than that product. This queue drops whole frames.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

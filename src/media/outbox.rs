@@ -3,6 +3,10 @@
 //! When the socket cannot keep up, audio and video wait in separate queues, and audio is sent
 //! first. The caller keeps the kernel's send buffer short, so that stale packets can still be
 //! dropped here.
+//!
+//! Video that has waited too long is dropped, except for a partly sent frame. That client's video
+//! then pauses, for 0.5 to 16 s, and continues at about a third of its rate. So other subscribers
+//! get few extra key frames.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -2,6 +2,13 @@
 //!
 //! The router's timers and all takeover checkpoints share one tick, because a thread wakeup costs
 //! more than the work for one connection.
+//!
+//! A shard that has just forwarded media runs a tick early if it is nearly due, which saves a
+//! wakeup of about 150 µs. Ticks are therefore 15 to 85 ms apart. They cannot be longer, because
+//! publishers' estimators need transport-cc feedback every 20 to 100 ms.
+//!
+//! A sender report that is due follows the subscriber's next frame, so that both leave in one GSO
+//! message. After 100 ms without a frame, the tick sends it.
 
 use std::time::{Duration, Instant};
 

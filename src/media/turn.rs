@@ -282,7 +282,10 @@ impl TurnSession {
 
     fn error_attributes(&self, error: TurnError, message: &TurnMessage) -> Attributes {
         match error {
-            TurnError::Challenge | TurnError::StaleNonce => vec![
+            TurnError::Challenge
+            | TurnError::BadCredentials
+            | TurnError::ExpiredCredentials
+            | TurnError::StaleNonce => vec![
                 Box::new(TextAttribute::new(ATTR_REALM, REALM.to_owned())),
                 Box::new(TextAttribute::new(ATTR_NONCE, self.nonce.clone())),
             ],

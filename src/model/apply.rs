@@ -7,6 +7,7 @@
 
 mod agent;
 mod audience;
+mod budget;
 mod catalog;
 mod data_track;
 mod edit;
@@ -21,8 +22,10 @@ mod move_participant;
 mod node;
 mod noop;
 mod operation;
+mod outage;
 mod participant;
 mod region;
+mod revocation;
 mod room;
 mod route;
 mod sealed;
@@ -92,6 +95,9 @@ pub struct State {
     /// What LiveKit's workers do, or have done.
     #[cbor(n(10), tag(17))]
     operations: Option<operation::Operations>,
+    /// How large each node lets the state grow.
+    #[cbor(n(11), tag(19))]
+    budgets: Option<budget::Budgets>,
     /// Index of all deadlines. It is derived from the other fields and not serialized.
     #[cbor(skip)]
     deadlines: Deadlines,
@@ -181,7 +187,9 @@ impl State {
             // This comes last, because a dropped copy of a room causes no webhook and no tombstone.
             if let Some(before) = before {
                 self.update_holds(&mut context, &entry.command, &before);
+                self.keep_for_returned_region(entry.at, &before);
             }
+            self.trim_outbox();
         }
         let cached = CachedReply::of(&result);
         self.requests
@@ -256,21 +264,6 @@ impl State {
     /// Returns the value of [`Participant::access_changed_at`] for a change by this command.
     fn access_change(&self, context: &Context<'_>) -> Option<UnixMillis> {
         self.all_read(15).then_some(context.at)
-    }
-
-    /// Whether a token for `room`, issued at `issued_at`, is revoked for one of `identities`.
-    #[must_use]
-    pub fn is_revoked<'a>(
-        &self,
-        room: &RoomName,
-        identities: impl IntoIterator<Item = &'a Identity>,
-        issued_at: UnixMillis,
-    ) -> bool {
-        identities.into_iter().any(|identity| {
-            self.revocations
-                .get(&RevocationKey::of(room, identity))
-                .is_some_and(|revocation| issued_at < revocation.before)
-        })
     }
 
     fn run(&mut self, context: &mut Context<'_>, command: &Command) -> Result<Reply, Rejection> {
@@ -440,13 +433,18 @@ impl State {
             Command::Restrict { key, before } => {
                 let restriction = Revocation {
                     before: *before,
-                    until: context.at.after(key.lifetime_ms()),
-                    viewers_until: None,
+                    ..Revocation::until(context.at.after(key.lifetime_ms()))
                 };
                 self.merge_restriction(context, *key, restriction);
                 Ok(done(Version(0)))
             }
             Command::Expire => Ok(self.expire(context)),
+            Command::RevokePermissions { key, permission } => {
+                self.revoke_permissions(context.at, *key, *permission);
+                Ok(done(Version(0)))
+            }
+            Command::SetStateBudget { node, bytes } => self.set_budget(*node, *bytes),
+            Command::StepClockBack => Ok(self.step_clock_back(context)),
             Command::Noop => Ok(done(Version(0))),
         }
     }

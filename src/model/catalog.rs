@@ -2,7 +2,7 @@
 //!
 //! `apply/catalog.rs` stores, merges and expires entries without knowing their kinds. The export to other
 //! regions and the sealing of backups are generic too. A new kind adds a variant to [`EntryKind`].
-//! See `docs/adr/2026-12-31-catalog.md`.
+//! See `docs/adr/catalog.md`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -121,7 +121,8 @@ impl Value {
         sealed
     }
 
-    pub(crate) const fn sealed_mut(&mut self) -> &mut Sealed {
+    /// Like [`Self::sealed`], for a change of the key.
+    pub const fn sealed_mut(&mut self) -> &mut Sealed {
         let (Self::Ingress(Ingress { sealed, .. }) | Self::Opaque { sealed, .. }) = self;
         sealed
     }
@@ -194,6 +195,9 @@ pub enum CatalogCommand {
     /// Replaces an entry with a tombstone.
     #[cbor(n(2), tag(17))]
     Delete(#[cbor(n(0), tag(17))] EntryKey),
+    /// Stores an entry from a copy outside the log, unless the known one supersedes it.
+    #[cbor(n(3), tag(19))]
+    Restore(#[cbor(n(0), tag(19))] Entry),
 }
 
 impl CatalogCommand {
@@ -203,6 +207,7 @@ impl CatalogCommand {
         match self {
             Self::Create(value) | Self::Replace(value, _) => value.key(),
             Self::Delete(key) => key.clone(),
+            Self::Restore(entry) => entry.value.key(),
         }
     }
 }

@@ -8,17 +8,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
-use thiserror::Error;
 
 use crate::agent::AgentCommand;
-use crate::catalog::{CatalogCommand, EntryKind};
+use crate::catalog::CatalogCommand;
 use crate::cluster::{LossCause, Node, NodeState};
 use crate::data_track::DataTrackChange;
 use crate::encoding::adapter;
 use crate::holders::RevocationKey;
 use crate::id::{
-    BootId, EntryId, Epoch, Identity, NodeId, ParticipantSid, Region, RequestId, RoomName, RoomSid,
-    TrackSid, UnixMillis, Version,
+    BootId, EntryId, Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName, RoomSid,
+    TrackSid, UnixMillis,
 };
 use crate::media::CandidateProtocol;
 use crate::operation::{Operation, OperationCommand};
@@ -29,6 +28,10 @@ use crate::room::{Room, RoomOptions, RoomSetup};
 use crate::sealed::Reseal;
 use crate::track::Track;
 use crate::webhook::WebhookCommand;
+
+mod reply;
+
+pub use reply::{Outcome, Rejection, Reply};
 
 /// A command as the log stores it. One Raft entry holds a batch of these commands.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
@@ -179,6 +182,9 @@ pub struct ParticipantUpdate {
     /// Set for a change by the server API, which viewers see too ([`Participant::featured_at`]).
     #[cbor(n(4), tag(16))]
     pub is_from_api: Option<bool>,
+    /// The limits of [`attribute_bytes`](crate::limit::attribute_bytes) for the updated attributes.
+    #[cbor(n(5), tag(19))]
+    pub attribute_bytes_max: Option<[usize; 2]>,
 }
 
 impl ParticipantUpdate {
@@ -593,6 +599,29 @@ pub enum Command {
         #[cbor(n(0), tag(18))]
         moves: Vec<Rehome>,
     },
+    /// Revokes an identity's earlier tokens, except those that grant its new permission.
+    #[cbor(n(40), tag(19))]
+    RevokePermissions {
+        /// The room and the identity.
+        #[cbor(n(0), tag(19))]
+        key: RevocationKey,
+        /// The [digest](crate::encoding::digest) of the new permission.
+        #[cbor(n(1), tag(19))]
+        permission: u64,
+    },
+    /// Records how large the state may grow on a node. See [`crate::size`].
+    #[cbor(n(41), tag(19))]
+    SetStateBudget {
+        /// The node that holds the state.
+        #[cbor(n(0), tag(19))]
+        node: NodeId,
+        /// Its budget.
+        #[cbor(n(1), tag(19))]
+        bytes: u64,
+    },
+    /// Lets the log's time go back to this command's timestamp, after the voters' clocks have.
+    #[cbor(n(42), tag(19))]
+    StepClockBack,
 }
 
 impl From<AgentCommand> for Command {
@@ -681,6 +710,32 @@ impl Command {
         }
     }
 
+    /// Leaves out the optional check that a node of `state` could not read, so that the change succeeds during an
+    /// upgrade.
+    pub fn fit_format(&mut self, state: &crate::State) {
+        if let Self::UpdateParticipant { update, .. } = self
+            && !state.all_read(19)
+        {
+            update.attribute_bytes_max = None;
+        }
+    }
+
+    /// Returns the [`Self::RevokePermissions`] that follows a change of permissions with this `reply`.
+    #[must_use]
+    pub fn permission_revocation(&self, reply: &Reply) -> Option<Self> {
+        match (self, &reply.outcome) {
+            (Self::UpdateParticipant { room, update, .. }, Outcome::Participant(updated))
+                if update.permission.is_some() =>
+            {
+                Some(Self::RevokePermissions {
+                    key: RevocationKey::of(room, &updated.identity),
+                    permission: crate::encoding::digest(&updated.permission),
+                })
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the [`Self::Restrict`] for a `StopEgress` that has arrived at `now`.
     #[must_use]
     pub fn stop_recording(egress: &EntryId, now: UnixMillis) -> Self {
@@ -733,129 +788,4 @@ pub struct Rehome {
     /// The node that will serve the participant.
     #[n(4)]
     pub home: NodeId,
-}
-
-/// Outcome of an applied command.
-#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-pub struct Reply {
-    /// The room's version after the command, or 0 if the command has no single room.
-    #[n(0)]
-    pub version: Version,
-    /// Payload of the reply.
-    #[n(1)]
-    pub outcome: Outcome,
-}
-
-/// Payload of a successful command's reply.
-#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
-pub enum Outcome {
-    /// Success without a payload.
-    #[n(0)]
-    Done,
-    /// The room after the command.
-    #[n(1)]
-    Room(#[cbor(n(0), with = "adapter")] Arc<Room>),
-    /// The participant has joined. `room` already includes the participant.
-    #[n(2)]
-    Joined {
-        /// The room after the join.
-        #[cbor(n(0), with = "adapter")]
-        room: Arc<Room>,
-        /// The record of the participant that joined.
-        #[cbor(n(1), with = "adapter")]
-        participant: Arc<Participant>,
-    },
-    /// The participant after the change.
-    #[n(3)]
-    Participant(#[cbor(n(0), with = "adapter")] Arc<Participant>),
-    /// The track after the change.
-    #[n(4)]
-    Track(#[cbor(n(0), with = "adapter")] Arc<Track>),
-    /// Numbers of rooms and participants that expired.
-    #[n(5)]
-    Expired {
-        /// Number of empty rooms that timed out and were closed.
-        #[n(0)]
-        rooms: u32,
-        /// Number of participants removed because their deadline passed.
-        #[n(1)]
-        participants: u32,
-    },
-}
-
-/// Why a command was not applied. Every replica computes the same rejection.
-#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Error)]
-pub enum Rejection {
-    /// No such room (and the command may not create it).
-    #[error("requested room does not exist")]
-    #[n(0)]
-    RoomNotFound,
-    /// No such participant.
-    #[error("participant does not exist")]
-    #[n(1)]
-    ParticipantNotFound,
-    /// The command's sid is not the participant's current sid.
-    #[error("session is no longer current")]
-    #[n(2)]
-    StaleSession,
-    /// The command is stale: the participant has moved, or the node has restarted or recovered.
-    #[error("epoch is no longer current")]
-    #[n(3)]
-    StaleEpoch,
-    /// No such track.
-    #[error("track does not exist")]
-    #[n(4)]
-    TrackNotFound,
-    /// Another participant publishes a track of the same sid.
-    #[error("a track with this sid already exists")]
-    #[n(5)]
-    TrackExists,
-    /// The room is full.
-    #[error("room is full")]
-    #[n(6)]
-    RoomFull,
-    /// The operation is not permitted, for the given reason.
-    #[error("permission denied: {0}")]
-    #[n(7)]
-    NotPermitted(#[n(0)] String),
-    /// Tokens of this identity issued before a certain time are revoked.
-    #[error("token has been revoked")]
-    #[n(8)]
-    TokenRevoked,
-    /// The node does not exist or is declared lost.
-    #[error("node does not exist or is lost")]
-    #[n(9)]
-    NodeNotFound,
-    /// The command would exceed a limit.
-    #[error("limit exceeded: {0}")]
-    #[n(10)]
-    LimitExceeded(#[n(0)] String),
-    /// No such region.
-    #[error("region {0} does not exist")]
-    #[n(11)]
-    RegionNotFound(#[n(0)] Region),
-    /// The command conflicts with the current state of a region.
-    #[error("{0}")]
-    #[n(12)]
-    RegionRefused(#[n(0)] String),
-    /// The agent dispatch or job does not exist.
-    #[error("dispatch ID not found")]
-    #[n(13)]
-    DispatchNotFound,
-    /// The destination room already has a participant with this identity.
-    #[error("the destination room has a participant with this identity")]
-    #[n(14)]
-    ParticipantExists,
-    /// The log takes no further viewers of this room. Their nodes serve them.
-    #[error("the room admits further viewers only as audience")]
-    #[cbor(n(15), tag(13))]
-    AudienceOnly,
-    /// No such catalog entry.
-    #[error("{0} does not exist")]
-    #[cbor(n(16), tag(17))]
-    EntryNotFound(#[cbor(n(0), tag(17))] EntryKind),
-    /// A record has changed since the proposer read it.
-    #[error("the record was changed at the same time; try again")]
-    #[cbor(n(17), tag(17))]
-    ConcurrentChange,
 }

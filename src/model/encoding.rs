@@ -9,7 +9,7 @@
 //! ```
 //! The version of a frame is the highest tag in it. An absent field changes no byte, so older nodes
 //! read the frame. [`encode_proposal`] refuses a frame that some node cannot read.
-//! See `docs/adr/2026-12-28-numbered-fields.md`.
+//! See `docs/adr/log-format.md`.
 
 pub(crate) mod adapter;
 
@@ -26,7 +26,7 @@ use crate::command::{LoggedCommand, Rejection, Reply};
 use crate::export::Batch;
 
 /// The newest encoding version that this binary can read.
-pub const VERSION: u8 = 18;
+pub const VERSION: u8 = 19;
 
 /// The oldest encoding version that this binary can read. Fields and variants of this version have
 /// no CBOR tag.
@@ -109,7 +109,15 @@ pub fn decode_entry(frame: &[u8]) -> Result<LoggedCommand, DecodeError> {
 /// Encodes the state as a Raft snapshot, without its derived indexes.
 #[must_use]
 pub fn encode_snapshot(state: &State) -> Vec<u8> {
-    encode(state)
+    append_snapshot(Vec::new(), state)
+}
+
+/// Appends the output of [`encode_snapshot`] to `header`. It allocates once, because a growing buffer would
+/// need up to three times the state's size.
+#[must_use]
+pub fn append_snapshot(mut header: Vec<u8>, state: &State) -> Vec<u8> {
+    header.reserve_exact(1 + encoded_len(state));
+    append(header, state)
 }
 
 /// Decodes the output of [`encode_snapshot`] and builds the derived indexes.
@@ -183,11 +191,15 @@ pub fn state_hash(state: &State) -> u64 {
 
 fn encode(value: &impl Encode<()>) -> Vec<u8> {
     // Most commands fit without a reallocation.
-    let mut frame = Vec::with_capacity(128);
-    frame.push(VERSION_MIN);
-    frame = write(value, frame);
-    frame[0] = required_version(&frame[1..]);
-    frame
+    append(Vec::with_capacity(128), value)
+}
+
+fn append(mut bytes: Vec<u8>, value: &impl Encode<()>) -> Vec<u8> {
+    let start = bytes.len();
+    bytes.push(VERSION_MIN);
+    bytes = write(value, bytes);
+    bytes[start] = required_version(&bytes[start + 1..]);
+    bytes
 }
 
 fn write<W: Write<Error: std::fmt::Debug>>(value: &impl Encode<()>, mut writer: W) -> W {

@@ -2,7 +2,7 @@
 //!
 //! A region *holds* a room if it created it, or has a client or a job in it. Each holder exports its part
 //! to the room's *replicas*: the holders and their backup regions. All other regions get only an index
-//! record. See `docs/adr/2026-12-31-room-holders.md`.
+//! record. See `docs/adr/regions.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -69,6 +69,7 @@ pub mod request;
 pub mod room;
 pub mod routing;
 pub mod sealed;
+pub mod size;
 pub mod track;
 pub mod unit;
 pub mod webhook;

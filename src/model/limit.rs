@@ -77,6 +77,9 @@ pub const HOME_RETURN_MS: u64 = 20_000;
 /// How long a token revocation is stored. A token that outlives its revocation becomes valid again,
 /// but 30 days far exceeds usual token lifetimes.
 pub const REVOCATION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+/// How much older than a removal or a change of permissions a token may be and still stay valid, with
+/// `token_revocation.enabled`. As in LiveKit, it allows for the clock of the token's issuer.
+pub const REVOCATION_LEEWAY_MS: u64 = 60_000;
 /// How long a viewer's removal is kept, in milliseconds: the lifetime of the token with which it resumes.
 pub const VIEWER_REMOVAL_MS: u64 = 10 * 60 * 1000;
 
@@ -161,6 +164,17 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Rejection> {
 /// Rejects metadata that exceeds the size limit.
 pub fn check_metadata(metadata: &str) -> Result<(), Rejection> {
     check("bytes of metadata", metadata.len(), METADATA_BYTES_MAX)
+}
+
+/// Returns the bytes of the ordinary attributes, and of those whose keys start with `lk.`.
+pub fn attribute_bytes<'a>(
+    attributes: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> [usize; 2] {
+    let mut bytes = [0; 2];
+    for (key, value) in attributes {
+        bytes[usize::from(key.starts_with("lk."))] += key.len() + value.len();
+    }
+    bytes
 }
 
 /// Refuses attributes or tags whose total size exceeds `ATTRIBUTES_BYTES_MAX`.

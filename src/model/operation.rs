@@ -1,7 +1,7 @@
 //! Operations: what LiveKit's workers do for the cluster. Each is an egress, an ingress stream or an API request.
 //!
 //! Nodes turn the workers' reports into [`OperationCommand`]s. An operation belongs to one region, which orders
-//! the reports and queues the webhooks. See `docs/adr/2026-12-31-workers.md`.
+//! the reports and queues the webhooks. See `docs/adr/workers.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

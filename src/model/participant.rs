@@ -191,7 +191,8 @@ pub struct Participant {
     #[n(28)]
     pub forwarded_from: Option<RoomName>,
     /// The identity whose token opened this publish-only connection, which has the identity
-    /// `OWNER#NAME`. The owner's removal and revocations apply to this participant too.
+    /// `OWNER#NAME`. The owner's removal and revocations apply to this participant too. No node sets
+    /// it, but stored logs up to format 18 have it, and must apply as they did.
     #[cbor(n(29), tag(12))]
     pub owner: Option<Identity>,
     /// When the participant last gained `can_subscribe`, set its subscription permission, or was
@@ -353,12 +354,6 @@ impl Participant {
     #[must_use]
     pub const fn is_recorder(&self) -> bool {
         is_recorder(self.kind, &self.permission)
-    }
-
-    /// Returns the identity of its token. A publish-only connection shares that with its owner.
-    #[must_use]
-    pub fn token_identity(&self) -> &Identity {
-        self.owner.as_ref().unwrap_or(&self.identity)
     }
 
     /// Whether the participant counts toward `max_participants` and keeps its room open.

@@ -42,6 +42,10 @@ pub struct Counts {
     pub recorders: u32,
     /// Promoted viewers that a shard other than the room's may serve.
     pub promoted: u32,
+    /// The `seats` of participants that are not hidden. Clients and backends see this number.
+    pub visible: u32,
+    /// The `publishers` that are not hidden.
+    pub visible_publishers: u32,
 }
 
 /// The properties of a participant that the counts and indexes depend on, apart from its sid.
@@ -49,7 +53,7 @@ pub struct Counts {
 struct Keys {
     groups: [Option<Group>; 3],
     /// One flag per field of [`Counts`], in order.
-    counted: [bool; 4],
+    counted: [bool; 6],
 }
 
 impl Keys {
@@ -69,6 +73,8 @@ impl Keys {
                 one.is_publisher(),
                 one.is_recorder(),
                 one.presence.shard.is_some(),
+                one.needs_seat() && !one.permission.hidden,
+                one.is_publisher() && !one.permission.hidden,
             ],
         }
     }
@@ -168,10 +174,19 @@ impl Participants {
             publishers,
             recorders,
             promoted,
+            visible,
+            visible_publishers,
         } = &mut self.counts;
-        for (at, count) in [seats, publishers, recorders, promoted]
-            .into_iter()
-            .enumerate()
+        for (at, count) in [
+            seats,
+            publishers,
+            recorders,
+            promoted,
+            visible,
+            visible_publishers,
+        ]
+        .into_iter()
+        .enumerate()
         {
             let share = |keys: Option<Keys>| u32::from(keys.is_some_and(|keys| keys.counted[at]));
             *count = *count + share(after) - share(before);

@@ -111,4 +111,42 @@ pub struct Revocation {
     /// still join.
     #[cbor(n(2), tag(15))]
     pub viewers_until: Option<UnixMillis>,
+    /// The last change of the identity's permission that has revoked tokens. It ends no session.
+    #[cbor(n(3), tag(19))]
+    pub permission_change: Option<PermissionChange>,
+}
+
+impl Revocation {
+    /// Returns a revocation that refuses nothing yet, and is dropped at `until`.
+    #[must_use]
+    pub const fn until(until: UnixMillis) -> Self {
+        Self {
+            before: UnixMillis(0),
+            until,
+            viewers_until: None,
+            permission_change: None,
+        }
+    }
+
+    /// Returns the revocation that refuses all that either one does, for as long as either lasts.
+    pub(crate) fn merged(self, other: Self) -> Self {
+        Self {
+            before: self.before.max(other.before),
+            until: self.until.max(other.until),
+            viewers_until: self.viewers_until.max(other.viewers_until),
+            permission_change: self.permission_change.max(other.permission_change),
+        }
+    }
+}
+
+/// Refuses older tokens unless they grant exactly one permission. A refreshed token keeps its issue time, and
+/// passes because it has that permission.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug)]
+pub struct PermissionChange {
+    /// It applies to tokens issued before this time.
+    #[cbor(n(0), tag(19))]
+    pub before: UnixMillis,
+    /// The [digest](crate::encoding::digest) of the permission.
+    #[cbor(n(1), tag(19))]
+    pub permission: u64,
 }

@@ -2,7 +2,7 @@
 //!
 //! Each region has its own Raft log. A region exports its own records ([`crate::export`]) and
 //! imports those that concern it ([`crate::holders`]). If several regions write the same record, a total order
-//! picks the same winner everywhere. See `docs/adr/2026-12-25-region-replication.md`.
+//! picks the same winner everywhere. See `docs/adr/regions.md`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

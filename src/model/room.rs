@@ -173,10 +173,10 @@ pub struct RoomDetails {
     /// Number of changes applied to the room.
     #[n(3)]
     pub version: Version,
-    /// Number of participants that count toward `max_participants`.
+    /// Number of participants, without agents, recorders and hidden ones.
     #[n(4)]
     pub participants: u32,
-    /// Number of participants that publish tracks.
+    /// Number of participants that publish tracks, without hidden ones.
     #[n(5)]
     pub publishers: u32,
     /// `Some(true)` if a recorder is in the room, otherwise `None`.
@@ -314,8 +314,8 @@ impl Room {
             metadata: self.metadata.clone(),
             created_at: self.created_at,
             version: self.version,
-            participants: counts.seats.saturating_add(viewers),
-            publishers: counts.publishers,
+            participants: counts.visible.saturating_add(viewers),
+            publishers: counts.visible_publishers,
             is_recorded: (counts.recorders > 0).then_some(true),
         };
         RoomSummary {

@@ -305,14 +305,19 @@ impl Outbox {
         queue.bytes += event.size();
         queue.events.insert(self.last_number, event);
         self.queues.insert(receiver.clone(), queue);
-        while let Some((receiver, numbers)) = self.surplus() {
+        self.trim(OUTBOX_BYTES_MAX);
+    }
+
+    /// Drops the oldest events of the longest queues, until the outbox is within its limits.
+    pub(crate) fn trim(&mut self, bytes_max: usize) {
+        while let Some((receiver, numbers)) = self.surplus(bytes_max) {
             self.remove(&receiver, &numbers);
             self.dropped += numbers.len() as u64;
         }
     }
 
-    fn surplus(&self) -> Option<(Receiver, Vec<u64>)> {
-        let ((receiver, queue), count) = if self.bytes > OUTBOX_BYTES_MAX {
+    fn surplus(&self, bytes_max: usize) -> Option<(Receiver, Vec<u64>)> {
+        let ((receiver, queue), count) = if self.bytes > bytes_max {
             (self.queues.iter().max_by_key(|(_, queue)| queue.bytes)?, 1)
         } else if self.queues.len() > RECEIVERS_MAX {
             let of_rooms = self

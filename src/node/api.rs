@@ -26,7 +26,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
-use crate::bus::Runner;
+use crate::bus::{DurableCatalog, Runner};
 use crate::clock::wall_clock_ms;
 use crate::inbox::connection::ConnectionIds;
 use crate::mesh::Mesh;
@@ -79,8 +79,12 @@ pub struct Shared {
     pub sessions: Arc<Sessions>,
     /// Executes API calls of several steps, and reaches LiveKit's workers.
     pub runner: Runner,
+    /// Makes changes of trunks and ingresses outlast a restart.
+    pub catalog: DurableCatalog,
     /// The region's Raft group.
     pub group: Group,
+    /// Whether this node is drained.
+    pub drain: crate::control::drain::Progress,
     /// Links to other nodes.
     pub mesh: Mesh,
     /// Passes clients to the nodes that serve them.
@@ -147,7 +151,9 @@ impl Shared {
                 .catch_up_with(concerned(&state, Some(&room)))
                 .await;
         }
-        claims.check_revocation(&self.group.state())
+        let state = self.group.state();
+        claims.check_revocation(&state)?;
+        claims.check_permission_change(&state)
     }
 
     /// Returns the state after a linearizable read. Without a quorum, returns this node's own state.

@@ -6,7 +6,7 @@
 //! worker ⇄ port ⇄ broker ─┘         └─ server ──▶ Raft log
 //! ```
 //! Without Redis, each message goes over the mesh to all nodes of the region. `flotilla_signal::psrpc` has the
-//! protocol. See `docs/adr/2026-12-31-workers.md`.
+//! protocol. See `docs/adr/workers.md`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -25,6 +25,7 @@ use crate::regions::Remote;
 use crate::telemetry::Metrics;
 
 mod broker;
+mod catalog;
 mod client;
 mod port;
 mod redis;
@@ -34,6 +35,7 @@ mod steps;
 mod supervisor;
 
 pub use self::redis::Redis;
+pub use catalog::DurableCatalog;
 pub use steps::Runner;
 
 /// Maximum number of unread bids or responses for one request. Further ones are dropped.

@@ -114,7 +114,7 @@ impl Follower {
                             let former = (former.unwrap_or(participant).home, replaced);
                             self.sessions.adopt_as_standby(room, participant, former);
                         }
-                        self.hub.dispatch_change(&change);
+                        self.hub.dispatch_change(self.group.log_time(), &change);
                     }
                     Err(FeedError::Lagged(lagged)) => {
                         warn!(after = lagged.after.0, "the feed had a gap; restarting from the newest state");
@@ -164,7 +164,7 @@ impl Follower {
         let actions = reconciler.reconcile_all(state);
         self.send(actions).await;
         self.takeover.store.handle_gap(state);
-        self.hub.restart(state.clone());
+        self.hub.restart(self.group.log_time(), state.clone());
     }
 
     /// Records whether the region has no participants, which allows less frequent liveness pings.

@@ -19,6 +19,9 @@ use thiserror::Error;
 
 const OWNER: &str = "node.json";
 const ADMIN_ADDRESS: &str = "admin.address";
+/// The token of a node without `admin.token`.
+pub const ADMIN_TOKEN: &str = "admin.token";
+const LOCAL_SECRET: &str = "local.secret";
 const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
 /// Exists from a recovery until the first start after it.
@@ -402,14 +405,36 @@ impl DataDir {
     /// # Errors
     /// The file cannot be read or written.
     pub fn local_secret(&self, is_needed: bool) -> Result<Option<String>, DataDirError> {
-        const NAME: &str = "local.secret";
-        let stored = self.read(NAME, |bytes| String::from_utf8(bytes.to_vec()))?;
-        if stored.is_some() || !is_needed {
-            return Ok(stored);
+        if is_needed {
+            self.secret(LOCAL_SECRET).map(Some)
+        } else {
+            self.read(LOCAL_SECRET, |bytes| String::from_utf8(bytes.to_vec()))
+        }
+    }
+
+    /// Like [`Self::local_secret`], but opens and changes nothing.
+    #[must_use]
+    pub fn stored_local_secret(path: &Path) -> Option<String> {
+        fs::read_to_string(path.join(LOCAL_SECRET)).ok()
+    }
+
+    /// Returns the generated admin token, which it creates if necessary.
+    ///
+    /// # Errors
+    /// The file cannot be read or written.
+    pub fn admin_token(&self) -> Result<String, DataDirError> {
+        Ok(self.secret(ADMIN_TOKEN)?.trim().to_owned())
+    }
+
+    /// Reads a file with a random secret. A missing or emptied one gets a new secret.
+    fn secret(&self, name: &str) -> Result<String, DataDirError> {
+        let stored = self.read(name, |bytes| String::from_utf8(bytes.to_vec()))?;
+        if let Some(secret) = stored.filter(|secret| !secret.trim().is_empty()) {
+            return Ok(secret);
         }
         let secret = format!("{:032x}", rand::random::<u128>());
-        self.write(NAME, secret.as_bytes())?;
-        Ok(Some(secret))
+        self.write(name, secret.as_bytes())?;
+        Ok(secret)
     }
 
     /// Writes a file atomically and durably, with mode 0600.

@@ -144,17 +144,40 @@ impl Executor {
         if let Some(reason) = removal(&self.remote.group.state().regions) {
             return Err(ExecuteError::Unconfirmed(reason));
         }
-        // During an upgrade, the change still succeeds, and viewers do not see it.
-        if let Command::UpdateParticipant { update, .. } = &mut command
-            && !self.remote.group.state().all_read(16)
-        {
-            update.is_from_api = None;
-        }
+        command.fit_format(&self.remote.group.state());
         if !matches!(command, Command::Leave { sid: None, .. }) {
             return self.change(request, command, durability).await;
         }
         // A caller that gives up must not interrupt a removal between its steps.
         tokio::spawn(self.clone().remove(request, command, durability))
+            .await
+            .unwrap_or_else(|error| Err(ExecuteError::Unconfirmed(error.to_string())))
+    }
+
+    /// Executes a participant's update. If it sets a permission, then revokes the tokens that grant another.
+    ///
+    /// # Errors
+    /// As [`Self::execute`].
+    pub async fn update_and_revoke(
+        &self,
+        request: RequestId,
+        update: Command,
+        durability: Durability,
+    ) -> Result<Reply, ExecuteError> {
+        let executor = self.clone();
+        let steps = async move {
+            let reply = executor
+                .execute(request, update.clone(), durability)
+                .await?;
+            if let Some(revocation) = update.permission_revocation(&reply) {
+                executor
+                    .propose(RequestId(request.0 ^ 1), revocation, durability)
+                    .await?;
+            }
+            Ok(reply)
+        };
+        // A caller that gives up must not leave the old tokens valid.
+        tokio::spawn(steps)
             .await
             .unwrap_or_else(|error| Err(ExecuteError::Unconfirmed(error.to_string())))
     }

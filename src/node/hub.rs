@@ -274,18 +274,19 @@ impl Hub {
         self.lock().broadcast(message);
     }
 
-    /// Dispatches a committed change to the local sessions. Must be called in log order.
-    pub fn dispatch_change(&self, change: &Arc<Change>) {
-        self.change(|rooms, now| rooms.dispatch_change(now, UnixMillis(wall_clock_ms()), change));
+    /// Dispatches a committed change to the local sessions. Must be called in log order. `log_time` is the present in
+    /// the log's own time, by which the ages of its timestamps are measured.
+    pub fn dispatch_change(&self, log_time: UnixMillis, change: &Arc<Change>) {
+        self.change(|rooms, now| rooms.dispatch_change(now, log_time, change));
         self.shared.workers.wake_affected(change);
         self.shared.revision.send_replace(change.revision);
     }
 
     /// Resets routing to `state`, at startup or after this node missed committed changes. Each
     /// session receives `state` to resynchronize.
-    pub fn restart(&self, state: Arc<State>) {
+    pub fn restart(&self, log_time: UnixMillis, state: Arc<State>) {
         let revision = state.revision;
-        self.change(|rooms, now| rooms.restart(now, UnixMillis(wall_clock_ms()), state));
+        self.change(|rooms, now| rooms.restart(now, log_time, state));
         self.shared.workers.wake_all();
         self.shared.revision.send_replace(revision);
     }

@@ -4,7 +4,8 @@
 //! delivers committed changes and data messages to the sessions. `mesh` connects this node to the
 //! others.
 //!
-//! [`run`] assembles a node. Each module imports only lower modules; `docs/architecture.md` gives
+//! [`run`] assembles a node. Each module imports only lower modules;
+//! `docs/internals/architecture.md` gives
 //! the order.
 
 pub mod api;
@@ -20,6 +21,7 @@ mod disk;
 pub mod executor;
 pub mod hub;
 pub mod inbox;
+pub mod keyring;
 pub mod mesh;
 pub mod peers;
 pub mod proposal;

@@ -4,7 +4,8 @@
 //! shard ─ RTP ─▶ capture ─ chunks ─▶ output ─▶ a file, or objects in a store
 //!                   └──── changes ─────┴─▶ Raft log
 //! ```
-//! Each arrow is a queue, so a slow store or a missing quorum delays no media. See `docs/adr/2026-12-31-recording.md`.
+//! Each arrow is a queue, so a slow store or a missing quorum delays no media. See
+//! `docs/adr/recording.md`.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -24,7 +24,7 @@ use tracing::{error, info, warn};
 
 use crate::api::admin;
 use crate::api::listeners::tls::Certificates;
-use crate::bus::{Bus, Redis, Runner};
+use crate::bus::{Bus, DurableCatalog, Redis, Runner};
 use crate::connector::AddressPolicy;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
@@ -95,6 +95,9 @@ struct Start {
     addresses: Addresses,
     metrics: Arc<Metrics>,
     keys: Keys,
+    admin_access: admin::AdminAccess,
+    /// Whether a restart loses the node's state.
+    has_temporary_state: bool,
     /// What the node is doing, for the ports that answer before the start has finished.
     activity: watch::Sender<String>,
     is_starting: Arc<AtomicBool>,
@@ -162,11 +165,16 @@ impl Node {
         if let Some(folder) = &temporary_state {
             config.data_dir = folder.path().join("data");
         }
+        let admin_access = api::admin_access_with_token(&config, ports.admin.local_addr()?.port())?;
         let mut tasks = JoinSet::new();
         let clients = ClientRuntime::start()?;
         let cluster_port = admission.grpc("cluster", ports.cluster);
+        let keys = Keys::new(config.key_pairs());
+        config.keys.clear();
         let start = Start {
-            keys: Keys::new(config.key_pairs()),
+            keys,
+            admin_access,
+            has_temporary_state: temporary_state.is_some(),
             is_starting: Arc::new(AtomicBool::new(true)),
             activity: watch::Sender::new("it opens its data directory".to_owned()),
             config: Arc::new(config),
@@ -195,7 +203,7 @@ impl Node {
         let (stop_early_admin, stopped) = oneshot::channel::<()>();
         tokio::spawn(admin::serve_while_starting(
             admission.grpc("admin", starting::duplicate(&ports.admin)?),
-            api::admin_access(&start.config)?,
+            start.admin_access.clone(),
             start.metrics.services.admin_refused.clone(),
             start.activity.subscribe(),
             stopped.map(drop),
@@ -244,6 +252,14 @@ impl Node {
             Some(ended) = tasks.join_next() => return Err(task_error(Some(ended))),
             () = member.bus.await_earlier_servers() => {}
         }
+        let catalog = DurableCatalog::new(
+            &start.config,
+            start.has_temporary_state,
+            &runner,
+            &member.keyring,
+        );
+        catalog.restore().await?;
+        clients.spawn(&mut tasks, catalog.clone().run());
         let stores = AddressPolicy::new(
             start.config.services.webhooks.for_rooms(),
             &start.addresses.candidates,
@@ -257,6 +273,8 @@ impl Node {
         clients.spawn(&mut tasks, recordings.clone().run());
         let api = Api {
             runner: &runner,
+            catalog: &catalog,
+            drain: &member.drain,
             start: &start,
             region: &region,
             admission: &admission,

@@ -11,6 +11,9 @@ use flotilla_signal::seal::Cipher;
 /// The purpose of the key that seals the cluster's DTLS certificate.
 pub const CERTIFICATE: &str = "certificate hand-over";
 
+/// The purpose of the key that seals another secret.
+const WRAPPING: &str = "wrapped secret";
+
 /// The secret with which this node encrypts, and the further ones that it accepts.
 #[derive(Clone)]
 pub struct Secrets {
@@ -49,6 +52,33 @@ impl Secrets {
         })
     }
 
+    /// Creates a random secret, to seal one thing.
+    #[must_use]
+    pub fn generate() -> Self {
+        Self::of_key(rand::random())
+    }
+
+    fn of_key(key: [u8; 32]) -> Self {
+        Self {
+            current: RootKey(key),
+            previous: Vec::new(),
+        }
+    }
+
+    /// Encrypts the current secret of `other`.
+    #[must_use]
+    pub fn wrap(&self, other: &Self) -> Vec<u8> {
+        self.seal(WRAPPING, &[], other.current.0.to_vec())
+    }
+
+    /// Decrypts the output of [`Self::wrap`].
+    #[must_use]
+    pub fn open_wrapped(&self, wrapped: &[u8]) -> Option<Self> {
+        Some(Self::of_key(
+            self.open(WRAPPING, &[], wrapped)?.try_into().ok()?,
+        ))
+    }
+
     /// Derives the certificates for TLS between nodes.
     #[must_use]
     pub fn tls(&self) -> Tls {
@@ -80,11 +110,14 @@ impl Secrets {
     /// Returns a random nonce, the ciphertext and the tag.
     #[must_use]
     pub fn seal(&self, purpose: &str, associated: &[u8], mut plain: Vec<u8>) -> Vec<u8> {
+        plain.reserve_exact(NONCE_LEN + AES_256_GCM.tag_len());
         let nonce = key(&self.current, purpose)
             .seal_in_place_append_tag(Aad::from(associated), &mut plain)
             .expect("the message is far below the cipher's limit");
         let nonce: &[u8; NONCE_LEN] = nonce.as_ref();
-        [&nonce[..], &plain].concat()
+        // A backup is large, so it is not copied.
+        plain.splice(..0, *nonce);
+        plain
     }
 
     /// Decrypts the output of [`Self::seal`]. Returns `None` for an unknown secret or modified bytes.

@@ -1,4 +1,4 @@
-//! Moves participants' sessions between nodes. See `docs/takeover.md`.
+//! Moves participants' sessions between nodes. See `docs/internals/takeover.md`.
 //!
 //! A home sends encrypted checkpoints to each participant's standbys. When the client resumes on
 //! another node, that node claims the checkpoints. The standby of a lost node restores

@@ -23,6 +23,8 @@ mod escape;
 pub mod hops;
 pub mod media;
 mod rate_limit;
+#[cfg(test)]
+mod reference;
 mod regions;
 pub mod services;
 pub mod sessions;
@@ -708,6 +710,8 @@ impl Registrar<'_> {
         &self,
         metric: C,
     ) -> Result<C, prometheus::Error> {
+        #[cfg(test)]
+        reference::note(&metric);
         self.0.register(Box::new(metric.clone()))?;
         Ok(metric)
     }

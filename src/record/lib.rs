@@ -4,7 +4,7 @@
 //! RTP ─▶ jitter ─┬─▶ mixer ────────┬─▶ container ─▶ chunks of one part ─▶ Joiner ─▶ one file
 //!                └─▶ depacketizer ─┘
 //! ```
-//! A *part* is what one node records. See `docs/adr/2026-12-31-recording.md`.
+//! A *part* is what one node records. See `docs/adr/recording.md`.
 
 mod container;
 mod depacketizer;

@@ -38,13 +38,12 @@ const MIGRATED_MAX: usize = 10_000;
 /// Maximum number of unanswered offers for `simulate_job`. Beyond it, the oldest is dropped.
 const SIMULATED_MAX: usize = 64;
 
-/// Returns whether a token may register an agent worker. It needs the `agent` grant, and must not
-/// be a token that a node issued to a participant.
+/// Returns whether a token may register an agent worker. It needs the `agent` grant. A worker gets the jobs of
+/// all rooms, so the token must be bound to none.
 #[must_use]
 pub fn may_register(claims: &Claims) -> bool {
-    claims.video.as_ref().is_some_and(|video| video.agent)
-        && claims.rejoins.is_none()
-        && !claims.attributes.contains_key(JOB_ATTRIBUTE)
+    (claims.video.as_ref())
+        .is_some_and(|video| video.agent && video.room.is_empty() && !video.room_join)
 }
 
 /// Decodes a worker's message. Text frames contain JSON, and binary frames contain protobuf.
@@ -56,18 +55,16 @@ pub fn decode(format: Format, payload: &[u8]) -> Result<proto::WorkerMessage, Ap
     format.read(payload)
 }
 
-/// Encodes a message for a worker, which expects the format of its own last message.
-///
-/// # Errors
-///
-/// Fails if JSON has no name for an enum value.
-pub fn encode(format: Format, message: Message) -> serde_json::Result<Vec<u8>> {
+/// Encodes a message for a worker, which expects the format of its own last message. Returns `None` if JSON
+/// cannot express one of its timestamps.
+#[must_use]
+pub fn encode(format: Format, message: Message) -> Option<Vec<u8>> {
     let message = proto::ServerMessage {
         message: Some(message),
     };
     match format {
-        Format::Protobuf => Ok(message.encode_to_vec()),
-        Format::Json => serde_json::to_vec(&message),
+        Format::Protobuf => Some(message.encode_to_vec()),
+        Format::Json => crate::json::write_compact(&message),
     }
 }
 
@@ -108,9 +105,8 @@ pub struct WorkerSession {
     /// per pool.
     pub pool: Pool,
     config: Arc<SessionConfig>,
-    /// The API key that signed the agent worker's token. The same key signs the room tokens for
-    /// this worker's jobs.
-    api_key: String,
+    /// The claims of the agent worker's token. Its API key signs the room tokens for this worker's jobs.
+    claims: Box<Claims>,
     permission: Permission,
     load: Load,
     /// The jobs assigned to the agent worker as of the last call to [`Self::follow`].
@@ -164,7 +160,7 @@ impl WorkerSession {
                 kind: kind.ok_or("the job type is not known")?,
             },
             config,
-            api_key: claims.iss.clone(),
+            claims: Box::new(claims.clone()),
             permission: Permission {
                 agent: true,
                 ..request
@@ -228,6 +224,10 @@ impl WorkerSession {
                 && self.offered.insert(id.clone(), at) != Some(at)
             {
                 self.released.remove(id);
+                // An offer tells the room's metadata.
+                if !self.has_key() {
+                    continue;
+                }
                 let job = Some(self.as_running(job_in_room(view, &self.config)));
                 messages.push(Message::Availability(proto::AvailabilityRequest {
                     job,
@@ -316,6 +316,33 @@ impl WorkerSession {
             .collect()
     }
 
+    /// Whether the API key of the worker's token is still valid. Without it, the worker keeps its jobs and gets no
+    /// new one.
+    fn has_key(&self) -> bool {
+        self.config.keys.secret_of(&self.claims).is_some()
+    }
+
+    /// Declines the jobs that were offered before the log knew that the worker's API key is gone.
+    pub fn decline_without_key(&mut self, state: &State) -> Vec<Step> {
+        let offered = JobPhase::Offered(self.id.clone());
+        let mut open = self
+            .offered
+            .keys()
+            .filter(|id| {
+                !self.released.contains(*id)
+                    && state.job(id).is_some_and(|view| view.job.phase == offered)
+            })
+            .peekable();
+        if open.peek().is_none() || self.has_key() {
+            return Vec::new();
+        }
+        let open: Vec<_> = open.cloned().collect();
+        self.released.extend(open.iter().cloned());
+        open.into_iter()
+            .map(|id| self.propose(id, JobUpdate::Declined, None))
+            .collect()
+    }
+
     /// Returns a Raft command that updates the agent worker's load, if it differs enough from the
     /// replicated value.
     #[must_use]
@@ -323,7 +350,7 @@ impl WorkerSession {
         let known = state.agents.workers.get(&self.id)?.load;
         let mut load = self.load;
         // LiveKit gives no job to a fully loaded worker, whatever its status says.
-        load.is_full |= load.percent == 100;
+        load.is_full |= load.percent == 100 || !self.has_key();
         let differs = (known.is_full, known.jobs) != (load.is_full, load.jobs)
             || known.percent.abs_diff(load.percent) >= LOAD_STEP;
         differs.then(|| AgentCommand::SetLoad(self.id.clone(), load))
@@ -405,7 +432,7 @@ impl WorkerSession {
         mut answer: proto::AvailabilityResponse,
     ) -> Option<Step> {
         let id = JobId(answer.job_id.clone());
-        let accepts = answer.available && !answer.terminate;
+        let accepts = answer.available && !answer.terminate && self.has_key();
         if answer.participant_identity.is_empty() {
             answer.participant_identity = format!("agent-{id}");
         }
@@ -474,8 +501,8 @@ impl WorkerSession {
             url: None,
             token: token::create(
                 claims,
-                &self.api_key,
-                &self.config.keys.secret(&self.api_key)?,
+                &self.claims.iss,
+                &self.config.keys.secret_of(&self.claims)?,
             )
             .ok()?,
         })))

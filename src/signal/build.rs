@@ -9,13 +9,14 @@ use std::process::Command;
 /// The `livekit-protocol` version. A test in `json/tests.rs` checks that it equals the version
 /// in the workspace's `Cargo.toml`.
 const VERSION: &str = "0.8.3";
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "livekit_room.proto",
     "livekit_agent_dispatch.proto",
     "livekit_ingress.proto",
     "livekit_egress.proto",
     "livekit_sip.proto",
     "livekit_webhook.proto",
+    "livekit_rtc.proto",
 ];
 /// The crate has no Rust types for these files. The last is in `proto`.
 const BUS_FILES: [&str; 5] = [

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_model::id::NodeId;
-use flotilla_model::participant::{Client, Participant};
+use flotilla_model::participant::Client;
 use flotilla_model::room::{Room, RoomOptions, RoomSetup};
 
 use crate::ice_servers::IceServer;
@@ -16,7 +16,7 @@ mod store;
 
 pub use store::Store;
 
-/// Number of one token's tracks that automatic egress records at once.
+/// Number of one participant's tracks that automatic egress records at once.
 pub(crate) const RECORDED_TRACKS_MAX: usize = 16;
 
 /// The LiveKit server version that Flotilla is compatible with. Clients enable features by server
@@ -35,9 +35,9 @@ pub struct SessionLimits {
     pub join_request_bytes_max: usize,
     /// Maximum size of room or participant metadata, in bytes.
     pub metadata_bytes_max: usize,
-    /// Maximum bytes of attribute keys and values in one token or request, without `lk.` attributes.
+    /// Maximum bytes of attribute keys and values of a participant, without `lk.` attributes.
     pub attributes_bytes_max: usize,
-    /// Maximum bytes of the attributes whose keys start with `lk.`, in one token or request.
+    /// Maximum bytes of the attributes whose keys start with `lk.`.
     pub lk_attributes_bytes_max: usize,
     /// Maximum length of a room name, in bytes.
     pub room_name_bytes_max: usize,
@@ -113,14 +113,16 @@ impl SessionLimits {
         &self,
         attributes: impl IntoIterator<Item = (&'a String, &'a String)>,
     ) -> [(usize, usize); 2] {
-        let mut sizes = [
-            (0, self.attributes_bytes_max),
-            (0, self.lk_attributes_bytes_max),
-        ];
-        for (key, value) in attributes {
-            sizes[usize::from(key.starts_with("lk."))].0 += key.len() + value.len();
-        }
-        sizes
+        let [ordinary, reserved] = flotilla_model::limit::attribute_bytes(attributes);
+        [
+            (ordinary, self.attributes_bytes_max),
+            (reserved, self.lk_attributes_bytes_max),
+        ]
+    }
+
+    /// Returns the limits for a participant's attributes after an update.
+    pub(crate) const fn attribute_bytes_max(&self) -> [usize; 2] {
+        [self.attributes_bytes_max, self.lk_attributes_bytes_max]
     }
 
     /// Returns whether the name of a custom encoding is neither empty nor too long.
@@ -175,10 +177,10 @@ pub struct RecordingConfig {
 }
 
 impl RecordingConfig {
-    /// Returns why `room` refuses another track of `publisher`, whose session has `own_tracks`.
+    /// Returns why `room` refuses another track of a session that has `own_tracks`.
     pub(crate) fn track_refusal(
         &self,
-        (room, publisher): (&Room, &Participant),
+        room: &Room,
         own_tracks: usize,
         is_encrypted: bool,
     ) -> Option<&'static str> {
@@ -188,14 +190,10 @@ impl RecordingConfig {
         if !(self.refuses_unrecordable_tracks && is_recorded()) {
             return None;
         }
-        let connections = present().filter(|other| {
-            other.sid != publisher.sid && other.token_identity() == publisher.token_identity()
-        });
-        let tracks = own_tracks + connections.map(|other| other.tracks.len()).sum::<usize>();
         if is_encrypted {
             Some("this room is recorded, and refuses end-to-end encrypted tracks")
         } else {
-            (tracks >= RECORDED_TRACKS_MAX)
+            (own_tracks >= RECORDED_TRACKS_MAX)
                 .then_some("this room is recorded, and takes 16 tracks of a participant")
         }
     }
@@ -231,6 +229,8 @@ pub struct IngressConfig {
     pub rtmp_base_url: Option<String>,
     /// Whether a URL input may have the scheme `udp`.
     pub enable_udp_url_pull: bool,
+    /// Whether a subscriber of a WHIP stream may get cached video from before its token was issued.
+    pub whip_instant_picture: bool,
 }
 
 /// The node settings that sessions and the server API use.
@@ -244,7 +244,7 @@ pub struct SessionConfig {
     pub server_version: String,
     /// Free text in `ServerInfo.debug_info`.
     pub debug_info: String,
-    /// API keys; the first one signs refreshed tokens.
+    /// The API keys.
     pub keys: Keys,
     /// The TURN and STUN servers advertised to clients.
     pub ice_servers: Vec<IceServer>,
@@ -288,6 +288,8 @@ pub struct SessionConfig {
     pub data_tracks: bool,
     /// Whether `RemoveParticipant` revokes tokens even if the request has no `revoke_token_ts`.
     pub revoke_tokens_on_removal: bool,
+    /// Whether removals and changes of permissions revoke tokens by LiveKit's rules (`token_revocation.enabled`).
+    pub has_token_revocation: bool,
     /// Room configurations by name.
     pub room_presets: BTreeMap<String, RoomTemplate>,
     /// Codecs that may be published.
@@ -381,6 +383,7 @@ impl SessionConfig {
             data_blobs: false,
             data_tracks: true,
             revoke_tokens_on_removal: false,
+            has_token_revocation: false,
             room_presets: BTreeMap::new(),
             enabled_codecs: vec![
                 codec("video/VP8"),

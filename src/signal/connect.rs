@@ -183,12 +183,20 @@ pub fn connect(
         .filter(|token| !token.is_empty())
         .or_else(|| query.get("access_token"))
         .unwrap_or_default();
-    let mut claims = token::verify(token, &config.keys, now)?;
-    claims.joinable_room(None)?;
-    let parameters = parse_parameters(endpoint, &query, config)?;
+    let (claims, parameters) = match token::verify(token, &config.keys, now) {
+        Ok(claims) => {
+            claims.joinable_room(None)?;
+            (claims, parse_parameters(endpoint, &query, config)?)
+        }
+        Err(error) => resume_without_key(token, (endpoint, &query), config, now).ok_or(error)?,
+    };
     check(&claims, &parameters, config)?;
-    if let Some(name) = publish_name(&query) {
-        become_publisher(&mut claims, name)?;
+    // The suffix would let one token fill a room, or replace another identity's session.
+    let is_set = |name| query.get(name).is_some_and(|value| !value.is_empty());
+    if is_set("publish") && !is_set("join_request") {
+        return Err(HttpError::bad_request(
+            "`publish` is not supported: give this connection a token with its own identity",
+        ));
     }
     if parameters.reconnect.is_none() {
         check_preset(&claims, config)?;
@@ -201,37 +209,22 @@ pub(crate) fn check_preset(claims: &Claims, config: &SessionConfig) -> Result<()
     template.map_err(|unknown| HttpError::bad_request(unknown.to_string()))
 }
 
-/// Returns the `publish` query parameter, which requests a publish-only connection. It is ignored
-/// if the query has a `join_request`.
-fn publish_name(query: &Query) -> Option<&str> {
-    let is_set = |name| query.get(name).filter(|value| !value.is_empty());
-    if is_set("join_request").is_none() {
-        is_set("publish")
-    } else {
-        None
-    }
-}
-
-/// Rewrites the claims for a publish-only connection, which joins as the separate participant
-/// `IDENTITY#NAME`. The original identity becomes its owner.
-fn become_publisher(claims: &mut Claims, name: &str) -> Result<(), HttpError> {
-    let refusal = |text: &str| HttpError {
-        status: 401,
-        text: text.into(),
-    };
-    if !claims.permission().can_publish {
-        return Err(refusal("access token does not permit to publish"));
-    }
-    let owner = claims.owner.as_deref().unwrap_or(claims.identity());
-    let identity = format!("{owner}#{name}");
-    // A refreshed token must not open a connection that its own revocation would miss.
-    if claims.owner.is_some() && identity != claims.identity() {
-        return Err(refusal("access token is for another `publish` name"));
-    }
-    claims.owner = Some(owner.to_owned());
-    claims.sub = identity;
-    claims.video.get_or_insert_default().can_subscribe = Some(false);
-    Ok(())
+/// Accepts the token of a running session whose API key is gone, if the request resumes that session.
+fn resume_without_key(
+    token: &str,
+    (endpoint, query): (Endpoint, &Query),
+    config: &SessionConfig,
+    now: UnixMillis,
+) -> Option<(Claims, JoinParameters)> {
+    let (claims, sid) = token::verify_for_resume(token, &config.keys, &config.cipher, now)?;
+    claims.joinable_room(None).ok()?;
+    let mut parameters = parse_parameters(endpoint, query, config).ok()?;
+    let asked = parameters
+        .reconnect
+        .as_mut()?
+        .sid
+        .get_or_insert(sid.clone());
+    (*asked == sid).then_some((claims, parameters))
 }
 
 pub(crate) fn check(
@@ -240,7 +233,6 @@ pub(crate) fn check(
     config: &SessionConfig,
 ) -> Result<(), HttpError> {
     let limits = &config.limits;
-    let room = claims.video.as_ref().map_or("", |video| &video.room);
     let too_long = |what: &str, bytes: usize, limit: usize| {
         if bytes > limit {
             return Err(HttpError::bad_request(format!(
@@ -249,7 +241,7 @@ pub(crate) fn check(
         }
         Ok(())
     };
-    too_long("room name", room.len(), limits.room_name_bytes_max)?;
+    too_long("room name", claims.room().len(), limits.room_name_bytes_max)?;
     too_long(
         "identity",
         claims.identity().len(),

@@ -5,7 +5,7 @@ use std::time::Instant;
 use flotilla_model::id::{NodeId, UnixMillis};
 
 use crate::config::SessionConfig;
-use crate::token::{Claims, Keys, VideoGrant};
+use crate::token::{Claims, Fingerprint, Keys, VideoGrant};
 
 /// Returns the start instant of a test. No other test code reads the clock.
 #[expect(
@@ -26,6 +26,8 @@ pub(crate) fn config() -> SessionConfig {
 
 pub(crate) fn claims(identity: &str) -> Claims {
     Claims {
+        iss: "devkey".into(),
+        signer: Fingerprint::of("devkey", "secret"),
         sub: identity.into(),
         exp: Some(WALL.0 / 1000 + 3600),
         nbf: Some(WALL.0 / 1000),

@@ -10,7 +10,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_model::id::{ParticipantSid, UnixMillis};
 use livekit_protocol as proto;
 
-use crate::token::Keys;
+use crate::seal::Cipher;
+use crate::token::{Claims, Keys};
 
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
@@ -44,21 +45,20 @@ pub enum Login {
 }
 
 impl IceServer {
-    /// Returns the server's URLs with credentials for one participant. Returns `None` if a required
-    /// API key is missing.
+    /// Returns the server's URLs with credentials for the participant that has joined with `claims`.
     #[must_use]
     pub fn offer(
         &self,
-        keys: &Keys,
-        sid: &ParticipantSid,
+        (keys, cipher): (&Keys, &Cipher),
+        (claims, sid): (&Claims, &ParticipantSid),
         now: UnixMillis,
     ) -> Option<proto::IceServer> {
         let expiry = |ttl: &Duration| now.0 / 1000 + ttl.as_secs();
         let (username, credential) = match &self.login {
             Login::Embedded(ttl) => {
-                let (key, _) = keys.first()?;
+                let key = keys.secret_of(claims).map_or("", |_| &claims.iss);
                 let name = encode(format!("{key}|{}|{}", sid.as_str(), expiry(ttl)).as_bytes());
-                let password = TurnUser::named(&name, keys)?.password;
+                let password = TurnUser::named(&name, keys, cipher)?.password;
                 (name, password)
             }
             Login::SharedSecret(secret, ttl) => {
@@ -79,6 +79,7 @@ impl IceServer {
 }
 
 /// A user of the embedded TURN server.
+#[derive(Clone)]
 pub struct TurnUser {
     /// The participant that the username was issued to.
     pub sid: ParticipantSid,
@@ -90,13 +91,20 @@ pub struct TurnUser {
 
 impl TurnUser {
     /// Parses a TURN username. Returns `None` if it is malformed or has an unknown API key.
+    ///
+    /// A name without a key is that of a running session whose key is gone, or that has a stream key. Its
+    /// password derives from `cipher`.
     #[must_use]
-    pub fn named(name: &str, keys: &Keys) -> Option<Self> {
+    pub fn named(name: &str, keys: &Keys, cipher: &Cipher) -> Option<Self> {
         let text = String::from_utf8(decode(name)?).ok()?;
         let (rest, expiry) = text.rsplit_once('|')?;
         let (key, sid) = rest.rsplit_once('|')?;
         let expiry: u64 = expiry.parse().ok()?;
-        let hashed = format!("{}|{sid}|{expiry}", keys.secret(key)?);
+        let secret = match key {
+            "" => encode(&cipher.seal_with(b"TURN", Vec::new())),
+            key => keys.secret(key)?,
+        };
+        let hashed = format!("{secret}|{sid}|{expiry}");
         Some(Self {
             sid: sid.into(),
             expires_at: UnixMillis(expiry.saturating_mul(1000)),
@@ -164,12 +172,24 @@ mod tests {
     use super::*;
 
     fn login(login: Login) -> [String; 2] {
-        let keys = Keys::new(vec![("devkey".into(), "secret".into())]);
+        let keys = Keys::new(vec![
+            ("other".into(), "x".into()),
+            ("devkey".into(), "secret".into()),
+        ]);
+        let claims = Claims {
+            iss: "devkey".into(),
+            signer: crate::token::Fingerprint::of("devkey", "secret"),
+            ..Claims::default()
+        };
         let server = IceServer {
             urls: Vec::new(),
             login,
         };
-        let offered = server.offer(&keys, &"PA_one".into(), UnixMillis(1_800_000_000_000));
+        let offered = server.offer(
+            (&keys, &Cipher::new([0; 32], [])),
+            (&claims, &"PA_one".into()),
+            UnixMillis(1_800_000_000_000),
+        );
         offered
             .map(|offered| [offered.username, offered.credential])
             .expect("there is a key")

@@ -3,6 +3,10 @@
 //! The serde code of `livekit-protocol` omits default values, and rejects `null` and unknown enum
 //! names. This module uses `prost-reflect` instead, with descriptors from `build.rs`.
 //! [`normalize`] and [`add_nulls`] cover the differences between that crate and LiveKit's server.
+//!
+//! `build.rs` compiles the `.proto` files inside `livekit-protocol`, because copies could differ
+//! from the generated code. It looks in Cargo's registry cache first, because `cargo metadata`
+//! fails offline unless all test dependencies are fetched.
 
 use std::sync::LazyLock;
 
@@ -54,7 +58,7 @@ macro_rules! describe {
 
 pub(crate) use describe;
 
-describe! { RoomConfiguration ParticipantPermission WorkerMessage WebhookEvent }
+describe! { RoomConfiguration ParticipantPermission WorkerMessage ServerMessage SignalResponse WebhookEvent }
 
 /// An error from decoding JSON into a message.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -147,6 +151,8 @@ pub(crate) fn write<T: Described>(message: &T) -> Vec<u8> {
 
 /// Encodes a message with camel case names and without default values, as in LiveKit's webhooks. Returns `None`
 /// if a duration or a timestamp is outside the range of JSON, for which [`write`] must not be called.
+///
+/// An unknown enum value becomes its number. The generated serde code would fail instead.
 pub(crate) fn write_compact<T: Described>(message: &T) -> Option<Vec<u8>> {
     serde_json::to_vec(&DynamicMessage::decode(T::descriptor(), &message.encode_to_vec()[..]).ok()?)
         .ok()

@@ -19,7 +19,7 @@ use prost::Message as _;
 use crate::{convert, wire};
 
 /// Room size above which updates about participants without tracks are batched.
-const BATCH_ABOVE: usize = 100;
+pub(crate) const BATCH_ABOVE: usize = 100;
 /// Interval between batches.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -26,35 +26,49 @@ impl Cipher {
 
     /// Encrypts a message.
     pub(crate) fn seal(&self, message: &impl Message) -> Sealed {
-        self.encrypt(message.encode_to_vec())
+        Sealed(self.seal_with(&[], message.encode_to_vec()))
     }
 
     /// Decrypts a message. Returns `None` for an unknown key or modified bytes.
     pub fn open<T: Message + Default>(&self, sealed: &Sealed) -> Option<T> {
-        T::decode(&decrypt(&self.0, sealed)?[..]).ok()
+        T::decode(&self.open_with(&[], &sealed.0)?[..]).ok()
     }
 
     /// Returns a value under the current key, if a previous key has sealed it.
     #[must_use]
     pub fn reseal(&self, sealed: &Sealed) -> Option<Sealed> {
-        Some(self.encrypt(decrypt(&self.0[1..], sealed)?)).filter(|new| new != sealed)
+        let plain = decrypt(&self.0[1..], &[], &sealed.0)?;
+        Some(Sealed(self.seal_with(&[], plain))).filter(|new| new != sealed)
     }
 
-    fn encrypt(&self, mut bytes: Vec<u8>) -> Sealed {
+    /// Returns a value under the current key, if `source` opens it.
+    #[must_use]
+    pub fn reseal_from(&self, source: &Self, sealed: &Sealed) -> Option<Sealed> {
+        Some(Sealed(
+            self.seal_with(&[], source.open_with(&[], &sealed.0)?),
+        ))
+    }
+
+    /// Encrypts `plain`, and authenticates it together with `associated`. Stored values have no associated data,
+    /// so none of them passes for what leaves the cluster.
+    pub(crate) fn seal_with(&self, associated: &[u8], mut plain: Vec<u8>) -> Vec<u8> {
         self.0[0]
-            .seal_in_place_append_tag(nonce(), Aad::empty(), &mut bytes)
+            .seal_in_place_append_tag(nonce(), Aad::from(associated), &mut plain)
             .expect("the message is far below the cipher's limit");
-        Sealed(bytes)
+        plain
+    }
+
+    /// Decrypts the output of [`Self::seal_with`].
+    pub(crate) fn open_with(&self, associated: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+        decrypt(&self.0, associated, sealed)
     }
 }
 
-fn decrypt(keys: &[LessSafeKey], sealed: &Sealed) -> Option<Vec<u8>> {
+fn decrypt(keys: &[LessSafeKey], associated: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
     keys.iter().find_map(|key| {
-        Some(
-            key.open_in_place(nonce(), Aad::empty(), &mut sealed.0.clone())
-                .ok()?
-                .to_vec(),
-        )
+        let mut bytes = sealed.to_vec();
+        let opened = key.open_in_place(nonce(), Aad::from(associated), &mut bytes);
+        Some(opened.ok()?.to_vec())
     })
 }
 

@@ -547,6 +547,12 @@ impl Session {
         self.core.kind
     }
 
+    /// Tells the session the wall-clock time at `now`. After a step of that clock, it would otherwise issue
+    /// tokens that have expired.
+    pub const fn set_wall_clock(&mut self, now: Instant, wall: UnixMillis) {
+        self.core.clock = (now, wall);
+    }
+
     /// Returns the counters of discarded inputs.
     #[must_use]
     pub fn discards(&self) -> Discards {

@@ -4,10 +4,7 @@
 //! resulting [`Claims`]. The caller supplies the time, so the JWT library handles only signatures.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::Arc;
 
-use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flotilla_model::State;
@@ -20,65 +17,21 @@ use serde_json::Value;
 use thiserror::Error;
 
 mod grants;
+mod keys;
+mod resume;
 
 pub use grants::{
     AgentGrant, FilterParams, InferenceGrant, ObservabilityGrant, RoomConfigClaim, SipGrant,
     VideoGrant, WebhookConfig,
 };
+pub use keys::{Fingerprint, Keys};
+pub(crate) use resume::{create_for_session, verify_for_resume};
 
 /// Tolerated clock skew between the token's issuer and this server, in seconds.
 pub const LEEWAY_SECS: u64 = 60;
 
 /// Maximum token length, in bytes.
 const TOKEN_BYTES_MAX: usize = 1 << 20;
-
-/// API keys with their secrets. Clones share one set, which can be replaced. `Debug` shows the keys
-/// only.
-#[derive(Clone, Default)]
-pub struct Keys(Arc<ArcSwap<Vec<(String, String)>>>);
-
-impl Keys {
-    /// Creates the set from key and secret pairs. The first pair signs tokens that the server
-    /// issues.
-    #[must_use]
-    pub fn new(pairs: Vec<(String, String)>) -> Self {
-        Self(Arc::new(ArcSwap::from_pointee(pairs)))
-    }
-
-    /// Replaces the pairs, in all clones.
-    pub fn replace(&self, pairs: Vec<(String, String)>) {
-        self.0.store(Arc::new(pairs));
-    }
-
-    /// Returns the secret of an API key.
-    #[must_use]
-    pub fn secret(&self, key: &str) -> Option<String> {
-        let pairs = self.0.load();
-        let (_, secret) = pairs.iter().find(|(known, _)| known == key)?;
-        Some(secret.clone())
-    }
-
-    /// Returns the key and secret that sign tokens issued by the server.
-    #[must_use]
-    pub fn first(&self) -> Option<(String, String)> {
-        self.0.load().first().cloned()
-    }
-
-    /// Returns whether no API key is configured.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.load().is_empty()
-    }
-}
-
-impl fmt::Debug for Keys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs = self.0.load();
-        f.debug_list()
-            .entries(pairs.iter().map(|(key, _)| key))
-            .finish()
-    }
-}
 
 /// The reason why a token is rejected. Clients see the error message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -205,10 +158,6 @@ pub struct Claims {
     /// have this claim.
     #[serde(rename = "flotillaRejoins", skip_serializing_if = "Option::is_none")]
     pub rejoins: Option<u8>,
-    /// The identity whose token opened this publish-only connection. Only tokens that a node
-    /// refreshed for such a connection have this claim.
-    #[serde(rename = "flotillaOwner", skip_serializing_if = "Option::is_none")]
-    pub owner: Option<String>,
     /// The session of a viewer. Only tokens that a node refreshed for a viewer have this claim.
     #[serde(rename = "flotillaViewer", skip_serializing_if = "Option::is_none")]
     pub viewer: Option<ViewerClaim>,
@@ -219,6 +168,9 @@ pub struct Claims {
         skip_serializing_if = "Option::is_none"
     )]
     pub permitted_at_ms: Option<u64>,
+    /// The key and secret that have signed the token. It is no claim: only a verification sets it.
+    #[serde(skip)]
+    pub signer: Fingerprint,
 }
 
 /// The state from which any node can continue a viewer's session, beside the token's other claims.
@@ -275,19 +227,45 @@ impl Claims {
         )
     }
 
-    /// Checks the token against the revocations of its identity and of its owner.
+    /// Checks the token against the revocations of its identity.
     ///
     /// # Errors
     ///
     /// Returns [`TokenError::Revoked`].
     pub fn check_revocation(&self, state: &State) -> Result<(), TokenError> {
-        let room = self.video.as_ref().map_or("", |video| &video.room);
-        let names = [self.identity()].into_iter().chain(self.owner.as_deref());
-        let identities: Vec<Identity> = names.map(Identity::from).collect();
-        if state.is_revoked(&room.into(), &identities, self.issued_at()) {
+        if state.is_revoked(
+            &self.room().into(),
+            [&self.identity().into()],
+            self.issued_at(),
+        ) {
             return Err(TokenError::Revoked);
         }
         Ok(())
+    }
+
+    /// Checks the token against the last change of its identity's permission. A resume needs no such check,
+    /// because it continues with the changed permission.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TokenError::Revoked`].
+    pub fn check_permission_change(&self, state: &State) -> Result<(), TokenError> {
+        let identity = Identity::from(self.identity());
+        if state.is_permission_revoked(
+            &self.room().into(),
+            &identity,
+            self.issued_at(),
+            &self.permission(),
+        ) {
+            return Err(TokenError::Revoked);
+        }
+        Ok(())
+    }
+
+    /// Returns the room of the `video` grant, which may be empty.
+    #[must_use]
+    pub fn room(&self) -> &str {
+        self.video.as_ref().map_or("", |video| &video.room)
     }
 
     /// Returns the expiry time.
@@ -395,9 +373,67 @@ impl Claims {
     }
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Header {
     alg: String,
+    #[serde(skip_deserializing)]
+    typ: &'static str,
+    /// The seal of a session's token.
+    #[serde(rename = "flotillaResume", skip_serializing_if = "Option::is_none")]
+    resume: Option<String>,
+}
+
+impl Header {
+    fn hs256() -> Self {
+        Self {
+            alg: "HS256".to_owned(),
+            typ: "JWT",
+            resume: None,
+        }
+    }
+}
+
+/// A token that is not verified yet.
+struct Parts<'a> {
+    header: Header,
+    payload: &'a str,
+    /// The header and the payload as the signature covers them.
+    message: &'a str,
+    signature: &'a str,
+}
+
+impl<'a> Parts<'a> {
+    fn of(token: &'a str) -> Result<Self, TokenError> {
+        let token = token.trim();
+        if token.is_empty() {
+            return Err(TokenError::Missing);
+        }
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(TokenError::Malformed);
+        }
+        let (message, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+        let (header, payload) = message.split_once('.').ok_or(TokenError::Malformed)?;
+        let header: Header = parse_part(header)?;
+        if header.alg != "HS256" {
+            return Err(TokenError::Algorithm);
+        }
+        Ok(Self {
+            header,
+            payload,
+            message,
+            signature,
+        })
+    }
+
+    fn claims(&self) -> Result<Claims, TokenError> {
+        let mut payload: Value = parse_part(self.payload)?;
+        drop_nulls(&mut payload);
+        restore_case(&mut payload, CLAIM_NAMES);
+        if let Some(video) = payload.get_mut("video") {
+            restore_case(video, VIDEO_GRANT_NAMES);
+        }
+        serde_json::from_value(payload).map_err(|_| TokenError::Malformed)
+    }
 }
 
 /// Verifies a token's signature and validity period, and returns its claims.
@@ -406,33 +442,21 @@ struct Header {
 ///
 /// Returns a [`TokenError`] whose message is safe to send to the client.
 pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, TokenError> {
-    let token = token.trim();
-    if token.is_empty() {
-        return Err(TokenError::Missing);
-    }
-    if token.len() > TOKEN_BYTES_MAX {
-        return Err(TokenError::Malformed);
-    }
-    let (message, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
-    let (header, payload) = message.split_once('.').ok_or(TokenError::Malformed)?;
-    let header: Header = parse_part(header)?;
-    if header.alg != "HS256" {
-        return Err(TokenError::Algorithm);
-    }
-    let mut payload: Value = parse_part(payload)?;
-    drop_nulls(&mut payload);
-    restore_case(&mut payload, CLAIM_NAMES);
-    if let Some(video) = payload.get_mut("video") {
-        restore_case(video, VIDEO_GRANT_NAMES);
-    }
-    let claims: Claims = serde_json::from_value(payload).map_err(|_| TokenError::Malformed)?;
+    let parts = Parts::of(token)?;
+    let mut claims = parts.claims()?;
     let secret = keys.secret(&claims.iss).ok_or(TokenError::UnknownKey)?;
     let key = DecodingKey::from_secret(secret.as_bytes()).map_err(|_| TokenError::Signature)?;
-    match jsonwebtoken::crypto::verify(signature, message.as_bytes(), &key, Algorithm::HS256) {
+    match jsonwebtoken::crypto::verify(
+        parts.signature,
+        parts.message.as_bytes(),
+        &key,
+        Algorithm::HS256,
+    ) {
         Ok(true) => {}
         Ok(false) | Err(_) => return Err(TokenError::Signature),
     }
     check_times(&claims, now)?;
+    claims.signer = Fingerprint::of(&claims.iss, &secret);
     Ok(claims)
 }
 
@@ -445,9 +469,8 @@ pub fn claimed_names(token: &str) -> (String, String) {
         .nth(1)
         .and_then(|part| parse_part::<Claims>(part).ok());
     let claims = claims.unwrap_or_default();
-    let room = claims.video.as_ref().map_or("", |video| &video.room);
     let cut = |name: &str| name.chars().take(256).collect();
-    (cut(room), cut(claims.identity()))
+    (cut(claims.room()), cut(claims.identity()))
 }
 
 fn parse_part<T: for<'de> Deserialize<'de>>(part: &str) -> Result<T, TokenError> {
@@ -510,10 +533,16 @@ fn check_times(claims: &Claims, now: UnixMillis) -> Result<(), TokenError> {
 /// Returns [`TokenError::Signing`] if encoding or signing fails.
 pub fn create(mut claims: Claims, key: &str, secret: &str) -> Result<String, TokenError> {
     key.clone_into(&mut claims.iss);
-    let payload = serde_json::to_vec(&claims).map_err(|_| TokenError::Signing)?;
-    let mut token = URL_SAFE_NO_PAD.encode(br#"{"alg":"HS256","typ":"JWT"}"#);
-    token.push('.');
-    URL_SAFE_NO_PAD.encode_string(payload, &mut token);
+    sign(&Header::hs256(), &encode_part(&claims)?, secret)
+}
+
+fn encode_part(part: &impl Serialize) -> Result<String, TokenError> {
+    let json = serde_json::to_vec(part).map_err(|_| TokenError::Signing)?;
+    Ok(URL_SAFE_NO_PAD.encode(json))
+}
+
+fn sign(header: &Header, payload: &str, secret: &str) -> Result<String, TokenError> {
+    let mut token = format!("{}.{payload}", encode_part(header)?);
     let key = EncodingKey::from_secret(secret.as_bytes()).map_err(|_| TokenError::Signing)?;
     let signature = jsonwebtoken::crypto::sign(token.as_bytes(), &key, Algorithm::HS256)
         .map_err(|_| TokenError::Signing)?;

@@ -2,6 +2,9 @@
 //!
 //! `flotilla-node` passes in the credential and the offer's sections. The result starts an ordinary
 //! session, whose `session/resource.rs` answers the offer and later PATCH requests.
+//!
+//! A simulcast layer's first key frame sets its rank, and later sizes change none. Until then, the
+//! rank is a guess from `max-width`, from customary names, or from the order of the offer.
 
 use std::sync::Arc;
 

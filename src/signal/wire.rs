@@ -271,7 +271,7 @@ impl Codec {
     #[must_use]
     pub fn encode(&self, response: &SignalResponse) -> Frame {
         if self.text
-            && let Ok(text) = serde_json::to_string(response)
+            && let Some(Ok(text)) = crate::json::write_compact(response).map(String::from_utf8)
         {
             return Frame::Text(text);
         }

@@ -55,7 +55,7 @@ A row without a passing test says "no". A row without an SDK is proven only by F
 Chromium and Firefox run `livekit-client`. Agents is `livekit-agents` or `@livekit/agents`.
 The [README](../README.md) has the versions.
 [failures.md](failures.md#limits-by-client) has each SDK's limits in a takeover.
-Go suite means the integration tests of LiveKit's server 1.13.6, of which {passed} of {count} pass (`make livekit-suite`).
+Go suite means the integration tests of LiveKit's server 1.14.1, of which {passed} of {count} pass (`make livekit-suite`).
 """
 
 

@@ -187,8 +187,7 @@ fn check_leave_after_resume_request(address: &str, url: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn server_accepts_512_kib_tokens_websocket_compression_cors_and_publish_only_clients()
--> Result<()> {
+async fn server_accepts_512_kib_tokens_websocket_compression_and_cors() -> Result<()> {
     let mut cluster = Cluster::start(1)?;
     let address = cluster.node(1).client_address().to_owned();
     let url = cluster.node(1).url.clone();
@@ -230,27 +229,6 @@ async fn server_accepts_512_kib_tokens_websocket_compression_cors_and_publish_on
         answer.contains(allowed) && answer.contains("vary: origin"),
         "{answer}"
     );
-
-    // Check that a publish-only connection does not replace the main connection of the same
-    // identity.
-    let owner = token::join(ROOM, "alice", &json!({}));
-    let alice = Client::connect(Options::new(&url, owner.clone())).await?;
-    let camera = Client::connect(Options::new(&url, format!("{owner}&publish=camera"))).await?;
-    let (_, listed) = call(&url, "", "ListParticipants", &json!({ "room": ROOM }))?;
-    let people = listed["participants"].as_array().context("a list")?;
-    let identities: Vec<_> = people.iter().map(|one| &one["identity"]).collect();
-    ensure!(identities.contains(&&json!("alice")), "{identities:?}");
-    ensure!(
-        identities.contains(&&json!("alice#camera")),
-        "{identities:?}"
-    );
-    let alone = people.iter().find(|one| one["identity"] == "alice#camera");
-    ensure!(
-        alone.is_some_and(|one| one["permission"]["can_subscribe"] == false),
-        "{alone:?}"
-    );
-    camera.leave().await;
-    alice.leave().await;
     cluster.stop()
 }
 

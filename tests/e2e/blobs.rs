@@ -40,7 +40,7 @@ async fn stored_data_blob_is_readable_from_every_node_and_region() -> Result<()>
         &spread(json!({ "enable_participant_data_blob": true })),
     )?;
     let join = |node: usize, identity| {
-        let token = token::join("blobs", identity, &json!({}));
+        let token = token::join("blobs", identity, &json!({ "canUpdateOwnMetadata": true }));
         Client::connect(Options::new(&cluster.nodes[node].url, token))
     };
     let owner = join(0, "owner").await?;

@@ -47,7 +47,7 @@ pub struct Costs {
     pub node_detection: Duration,
 }
 
-/// The costs that `docs/results/2027-01-05-audience.md` has measured on real nodes.
+/// The costs that `make bench-scale` has measured on real nodes.
 pub const COSTS: Costs = Costs {
     arrival: Duration::from_micros(3_600),
     viewer: Duration::from_micros(700),

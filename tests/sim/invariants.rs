@@ -1,5 +1,5 @@
 //! The invariants that every run must satisfy, one per file. Numbers such as I2 refer to the list
-//! in `docs/testing.md`.
+//! in `tests/sim/README.md`.
 
 use crate::observer::{Context, Fact};
 use crate::world::World;

@@ -3,7 +3,7 @@
 //!
 //! The state machine, sessions, hub, failure detector and lease are production code. Consensus,
 //! inter-node links, the media engine, clients, disks and the network are simplified models.
-//! `docs/adr/2026-11-28-cluster-simulator.md` explains why.
+//! `docs/adr/test-harnesses.md` explains why.
 
 pub mod audience;
 pub mod bug;

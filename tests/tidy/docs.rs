@@ -1,5 +1,5 @@
-//! Checks the documentation: relative links, the ADR index, and the tests that the compatibility
-//! table cites.
+//! Checks the documentation: relative links, the pages that code names, dates, the ADR index, and
+//! the tests that the compatibility table cites.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::root;
 
 #[test]
-fn adr_index_lists_every_adr_with_its_status() {
+fn adr_index_lists_every_adr_by_an_undated_name() {
     let folder = root().join("docs/adr");
     let index = read(&folder.join("README.md"));
     let mut errors = Vec::new();
@@ -16,20 +16,53 @@ fn adr_index_lists_every_adr_with_its_status() {
         if name == "README.md" {
             continue;
         }
-        if !name
-            .replace(char::is_numeric, "0")
-            .starts_with("0000-00-00-")
-        {
-            errors.push(format!("{name}: the name must start with YYYY-MM-DD"));
+        if name.starts_with(char::is_numeric) || has_date(&name) {
+            errors.push(format!("{name}: name the subject, without a date"));
         }
-        let has_status = |status| index.contains(&format!("]({name}) | {status}"));
-        if !["accepted", "amended", "superseded"]
-            .into_iter()
-            .any(has_status)
-        {
-            errors.push(format!(
-                "{name}: no row with a status in docs/adr/README.md"
-            ));
+        if !index.contains(&format!("]({name}) | ")) {
+            errors.push(format!("{name}: no row in docs/adr/README.md"));
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
+#[test]
+fn only_the_changelog_has_dates() {
+    assert!(has_date("on 2001-02-03.") && !has_date("ports 7882-7884"));
+    let mut errors = Vec::new();
+    for page in files(&root(), "md") {
+        if page.ends_with("CHANGELOG.md") {
+            continue;
+        }
+        for (number, line) in (1..).zip(read(&page).lines()) {
+            if has_date(line) {
+                errors.push(format!("{}:{number}: has a date", page.display()));
+            }
+        }
+    }
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
+#[test]
+fn pages_named_in_code_resolve() {
+    let paths = "rs proto toml py mjs ts tsx go sh yml yaml txt"
+        .split(' ')
+        .flat_map(|extension| files(&root(), extension));
+    let mut errors = Vec::new();
+    for path in paths.chain([root().join("Makefile")]) {
+        // The descriptions of keys are part of `docs/config.md`, and name its neighbours directly.
+        let describes_keys = path.to_string_lossy().contains("src/config/keys");
+        let text = read(&path);
+        for word in text.split(|c: char| !c.is_ascii_alphanumeric() && !"_-./#".contains(c)) {
+            let link = word.trim_matches(['.', '/']);
+            if !link.contains(".md") {
+                continue;
+            }
+            let exists = |index| resolves(&root().join(index), link);
+            let is_path = link.starts_with("docs/") || link.ends_with("/README.md");
+            if (is_path || describes_keys) && !exists("README.md") && !exists("docs/README.md") {
+                errors.push(format!("{}: no page {link}", path.display()));
+            }
         }
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
@@ -79,6 +112,11 @@ fn compatibility_table_cites_only_existing_tests() {
         .filter(|name| !name.starts_with("Test") && !functions.contains(name))
         .collect();
     assert!(missing.is_empty(), "unknown tests in rows.txt: {missing:?}");
+}
+
+/// Returns whether `text` has a date in the form of ISO 8601.
+fn has_date(text: &str) -> bool {
+    text.replace(char::is_numeric, "0").contains("0000-00-00")
 }
 
 /// Returns whether the target file of a link on `page` exists and has the linked heading.

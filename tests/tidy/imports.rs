@@ -30,6 +30,7 @@ const NODE: &[&str] = &[
     "budget",
     "receipt",
     "proposal",
+    "keyring",
     "secret",
     "connector",
     "disk",

@@ -6,7 +6,7 @@
 //! make turmoil SEEDS=1234 TURMOIL_ARGS="--trace FILE"  one seed, with its trace
 //! ```
 //! Each seed runs in its own process, because randomness and time are process-wide ([`entropy`]).
-//! `make test` runs two seeds. `make test-system` checks determinism, checks that disks which
+//! `make test` runs two seeds and the fixed schedules. `make test-system` checks determinism, checks that disks which
 //! ignore syncs are detected, and runs 50 seeds.
 
 mod checker;
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
-use crate::plan::Plan;
+use crate::plan::{Plan, Script};
 use crate::trace::Trace;
 
 /// Runs one deterministic cluster simulation per random seed.
@@ -50,6 +50,9 @@ struct Options {
     /// Makes all disks acknowledge syncs without persisting data.
     #[arg(long)]
     lying_disks: bool,
+    /// Runs a fixed schedule instead of random faults.
+    #[arg(long)]
+    script: Option<Script>,
     /// Runs one seed in this process.
     #[arg(long, hide = true)]
     child: Option<u64>,
@@ -110,7 +113,10 @@ fn simulate(seed: u64, options: &Options) -> ExitCode {
     if options.logs {
         trace.follow_logs();
     }
-    let plan = Plan::new(seed, Duration::from_secs(options.seconds));
+    let plan = match options.script {
+        Some(script) => Plan::scripted(seed, script),
+        None => Plan::new(seed, Duration::from_secs(options.seconds)),
+    };
     let outcome = world::run(plan, &trace, options.lying_disks);
     let report = sweep::Report::new(seed, &outcome, entropy::cpu_time());
     sweep::print_line(&report.to_line());

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use flotilla_control::autopilot::{Autopilot, AutopilotConfig};
-use flotilla_model::id::{NodeId, Revision};
+use flotilla_model::id::{NodeId, Revision, UnixMillis};
 use flotilla_raft::{Channels, Clock, FeedError, Group, GroupConfig, Groups, JoinError};
 use flotilla_storage::simulation::SimulatedDisk;
 use flotilla_storage::{Identity, Storage};
@@ -76,6 +76,13 @@ impl Shared {
 
     pub(crate) fn nodes(&self) -> MutexGuard<'_, Nodes> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the log's time has followed a step that several clocks share.
+    fn has_stepped_back(&self, from: UnixMillis, to: UnixMillis) -> bool {
+        let members = self.nodes().members.clone();
+        let agrees = |node: &&u64| self.clocks[*node].now().0.abs_diff(to.0) < 30_000;
+        from > to.after(2000) && members.iter().filter(agrees).count() > self.plan.voters / 2
     }
 
     fn config(&self, node: u64) -> GroupConfig {
@@ -210,7 +217,8 @@ async fn watch(shared: Arc<Shared>, node: u64, group: Group) {
                         change.revision
                     ));
                 }
-                if Some(change.log_index) < index || change.at < at {
+                let goes_back = change.at < at && !shared.has_stepped_back(at, change.at);
+                if Some(change.log_index) < index || goes_back {
                     checker.violation(format!(
                         "the feed of node {node} goes back at revision {}",
                         change.revision

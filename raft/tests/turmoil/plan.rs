@@ -57,6 +57,19 @@ pub(crate) enum Fault {
     Replace,
     /// Triggers a Raft snapshot on this node.
     Snapshot(u64),
+    /// Triggers a Raft snapshot on this node, whose encoding lasts until the fault ends.
+    SlowSnapshot(u64),
+    /// No fault: requires that the log's time is this many milliseconds ahead of the true time on every node.
+    ExpectLogTime(i64),
+}
+
+/// A fixed schedule for a case that random faults hardly reach.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(crate) enum Script {
+    /// A follower ends its own snapshot after it has installed the leader's, and restarts.
+    LateSnapshot,
+    /// The leader's clock steps, then all clocks step forward, and then back.
+    ClockStep,
 }
 
 /// A scheduled fault with its start time and duration.
@@ -142,6 +155,55 @@ impl Plan {
             latency: 1..most,
             registers: rng.random_range(1..5),
             pause: [20..120, 60..400][rng.random_range(0..2)].clone(),
+            events,
+        }
+    }
+
+    /// Returns the plan of `script`. The seed varies the workload and the network.
+    pub(crate) fn scripted(seed: u64, script: Script) -> Self {
+        const HOUR_MS: i64 = 3_600_000;
+        let clock = |node, hours| Fault::Clock(Target::Node(node), hours * HOUR_MS);
+        let steps = match script {
+            Script::LateSnapshot => vec![
+                (5, 4, Fault::Isolate(Target::Node(3))),
+                (6, 8, Fault::SlowSnapshot(3)),
+                (7, 0, Fault::Snapshot(1)),
+                (7, 0, Fault::Snapshot(2)),
+                (15, 1, Fault::Kill(Target::Node(3))),
+            ],
+            Script::ClockStep => vec![
+                (5, 0, clock(1, -2)),
+                (13, 0, Fault::ExpectLogTime(0)),
+                (13, 0, clock(1, 2)),
+                (13, 0, clock(2, 2)),
+                (13, 0, clock(3, 2)),
+                (21, 0, Fault::ExpectLogTime(2 * HOUR_MS)),
+                (21, 0, clock(1, -1)),
+                (21, 0, clock(2, -1)),
+                (21, 0, clock(3, -1)),
+                (29, 0, Fault::ExpectLogTime(-HOUR_MS)),
+            ],
+        };
+        let events: Vec<_> = steps
+            .into_iter()
+            .map(|(at, duration, fault)| Event {
+                at: Duration::from_secs(at),
+                duration: Duration::from_secs(duration),
+                fault,
+            })
+            .collect();
+        let heal = events.last().map_or(WARMUP, |last| last.at) + Duration::from_secs(2);
+        Self {
+            seed,
+            length: heal + Duration::from_secs(4),
+            heal,
+            nodes: 3,
+            voters: 3,
+            snapshot_entries: 400,
+            retained_entries: 0,
+            latency: 1..3,
+            registers: 2,
+            pause: 60..400,
             events,
         }
     }

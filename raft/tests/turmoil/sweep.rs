@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
 
 use crate::Options;
@@ -34,7 +35,13 @@ const FIRST_SEEDS: std::ops::Range<u64> = 1..3;
 type Check = fn(&Options) -> bool;
 
 /// The default checks, with the names that libtest's filters select.
-const CHECKS: [(&str, Check); 4] = [
+const CHECKS: [(&str, Check); 6] = [
+    ("turmoil::late_snapshot", |options| {
+        check_script("late-snapshot", options)
+    }),
+    ("turmoil::clock_step", |options| {
+        check_script("clock-step", options)
+    }),
     ("turmoil::system::determinism", check_determinism),
     ("turmoil::first_seeds", |options| {
         check_seeds(FIRST_SEEDS, options)
@@ -183,6 +190,15 @@ fn check_seeds(seeds: std::ops::Range<u64>, options: &Options) -> bool {
     summary(&reports)
 }
 
+fn check_script(name: &str, options: &Options) -> bool {
+    summary(&sweep(
+        FIRST_SEEDS,
+        options.seconds,
+        options,
+        &["--script", name],
+    ))
+}
+
 /// Runs seeds in parallel and returns their reports in seed order.
 fn sweep(
     seeds: impl IntoIterator<Item = u64>,
@@ -261,6 +277,9 @@ fn child(seed: u64, seconds: u64, options: &Options, more: &[&str]) -> Report {
     }
     if options.lying_disks {
         command.arg("--lying-disks");
+    }
+    if let Some(script) = options.script.and_then(|script| script.to_possible_value()) {
+        command.args(["--script", script.get_name()]);
     }
     if let Some(trace) = &options.trace {
         command.arg("--trace").arg(trace);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_model::State;
-use flotilla_raft::Role;
+use flotilla_raft::{Clock, Role};
 use flotilla_storage::simulation::{DiskStats, SimulatedDisk};
 
 use crate::checker::{Checker, Stats};
@@ -282,17 +282,42 @@ impl World<'_> {
                 "replace"
             }
             Fault::Snapshot(node) => {
-                let group = self.shared.nodes().groups.get(node).cloned();
-                if let Some(group) = group {
-                    self.on(*node, async move {
-                        // Ignore the error from a stopped Raft group.
-                        let _ = group.trigger_snapshot().await;
-                    });
-                }
+                self.snapshot(*node);
                 "snapshot"
             }
+            Fault::SlowSnapshot(node) => {
+                self.shared.disks[node].stall_next_call(event.duration);
+                self.snapshot(*node);
+                "slow snapshot"
+            }
+            Fault::ExpectLogTime(offset) => return self.check_log_time(*offset),
         };
         checker.history().fault(kind);
+    }
+
+    fn snapshot(&mut self, node: u64) {
+        let group = self.shared.nodes().groups.get(&node).cloned();
+        if let Some(group) = group {
+            self.on(node, async move {
+                // Ignore the error from a stopped Raft group.
+                let _ = group.trigger_snapshot().await;
+            });
+        }
+    }
+
+    fn check_log_time(&self, offset_ms: i64) {
+        let expected = Clock::default().now().0.saturating_add_signed(offset_ms);
+        let nodes = self.shared.nodes();
+        for node in &nodes.members {
+            let at = nodes
+                .groups
+                .get(node)
+                .map_or(0, |group| group.applied().at.0);
+            if at.abs_diff(expected) > 2000 {
+                let text = format!("the log's time on node {node} is {at}, not {expected}");
+                self.shared.checker.violation(text);
+            }
+        }
     }
 
     /// Queues a task for a node's runtime.

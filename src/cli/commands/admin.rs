@@ -2,7 +2,7 @@
 //!
 //! The JSON is stable: fields are only ever added.
 
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -34,7 +34,7 @@ pub(crate) struct AdminArgs {
         default_value = "127.0.0.1:7891"
     )]
     address: String,
-    /// The node's `admin.token`.
+    /// The node's `admin.token`. On the node's machine, the command finds a generated token by itself.
     #[arg(
         long,
         global = true,
@@ -105,6 +105,8 @@ enum AdminCommand {
     /// Show the region's health, leader, voters, log positions and replication lag. Exit
     /// with 2 if it is degraded, and with 3 if it is unavailable.
     Status,
+    /// Print a link to the console that signs in. It has the admin token, so do not share it.
+    Console,
     /// List nodes with their state and load.
     Nodes,
     /// List regions with their status, lag and RTT.
@@ -259,7 +261,7 @@ pub(crate) async fn run(mut args: AdminArgs) -> anyhow::Result<()> {
         };
         args.direct_to(&source.load(&[])?);
     }
-    let mut client = client(&args)?;
+    let mut client = client(&args).await?;
     if let AdminCommand::Watch { room, after } = args.command {
         return watch::run(&mut client, room.unwrap_or_default(), after, args.json).await;
     }
@@ -273,8 +275,12 @@ pub(crate) async fn run(mut args: AdminArgs) -> anyhow::Result<()> {
     if !matches!(args.command, AdminCommand::Status) {
         return print(execute(&mut client, args.command).await?);
     }
-    let (health, output) = status(&mut client).await?;
-    print(output)?;
+    let (health, (json, mut text)) = status(&mut client).await?;
+    // The link has the token, so it must not reach a log or a ticket.
+    if io::stdout().is_terminal() {
+        text += &format!("\nThe console is at {}\n", client.console_link());
+    }
+    print((json, text))?;
     match health {
         proto::Health::Degraded => Err(ExitStatus(2).into()),
         proto::Health::Unavailable => Err(ExitStatus(3).into()),
@@ -305,7 +311,7 @@ async fn status(
 
 /// Returns the bytes of a backup file from the node that `args` names.
 pub(super) async fn download_backup(args: &AdminArgs) -> anyhow::Result<Vec<u8>> {
-    client(args)?.backup().await
+    client(args).await?.backup().await
 }
 
 /// Returns the health of a node's region, and that node's checks of all nodes.
@@ -314,17 +320,17 @@ pub(super) async fn check_nodes(
     token: Option<&str>,
     tls: &TlsFiles,
 ) -> anyhow::Result<(proto::GetStatusResponse, proto::CheckNodesResponse)> {
-    let mut client = Client::new(address, token, tls, proto::Consistency::Stale)?;
+    let mut client = Client::new(address, token, tls, proto::Consistency::Stale).await?;
     Ok((client.status().await?.status, client.check_nodes().await?))
 }
 
 /// Creates a client for the node at `--address`.
-fn client(args: &AdminArgs) -> anyhow::Result<Client> {
+async fn client(args: &AdminArgs) -> anyhow::Result<Client> {
     let consistency = match args.consistency {
         Consistency::Linearizable => proto::Consistency::Linearizable,
         Consistency::Stale => proto::Consistency::Stale,
     };
-    Client::new(&args.address, args.token.as_deref(), &args.tls, consistency)
+    Client::new(&args.address, args.token.as_deref(), &args.tls, consistency).await
 }
 
 /// Executes a command and returns its output as JSON and as text.
@@ -334,6 +340,12 @@ async fn execute(
 ) -> anyhow::Result<(serde_json::Value, String)> {
     Ok(match command {
         AdminCommand::Status => status(client).await?.1,
+        AdminCommand::Console => {
+            // Without this call, a wrong token or address would show only in the browser.
+            client.report().await?;
+            let link = client.console_link();
+            (serde_json::json!({ "url": link }), format!("{link}\n"))
+        }
         AdminCommand::Nodes => {
             let nodes = client.nodes().await?;
             (json::nodes(&nodes), table::nodes(&nodes.nodes))
@@ -444,7 +456,10 @@ async fn change(
         }
         AdminCommand::DrainNode { node } => {
             let drained = client.drain_node(node).await?;
-            let text = format!("Node {node} is draining; its participants move to other nodes.\n");
+            let text = format!(
+                "Node {node} is draining; its participants move to other nodes.\n\
+                 It is safe to stop once `flotilla cluster status` shows it as drained.\n"
+            );
             (json::done(drained.position, None), text)
         }
         AdminCommand::ResumeNode { node } => {
@@ -492,6 +507,7 @@ async fn change(
             )
         }
         AdminCommand::Status
+        | AdminCommand::Console
         | AdminCommand::Nodes
         | AdminCommand::Regions
         | AdminCommand::Rooms

@@ -30,7 +30,7 @@ pub(super) struct FileArgs {
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     backup: FileArgs,
-    /// Restore a backup that was taken with an unknown cluster secret.
+    /// Restore a backup of version 0.2.0 or earlier whose cluster secret is lost. Newer backups need their secret.
     #[arg(long)]
     accept_other_secret: bool,
 }
@@ -41,15 +41,20 @@ pub(super) fn backup(args: &FileArgs) -> anyhow::Result<()> {
     ensure!(!args.file.exists(), "{path} exists: choose a new name");
     let admin = super::cluster::admin_args(&config, &["status"])?;
     let bytes = runtime()?.block_on(super::admin::download_backup(&admin))?;
-    let backup = Backup::decode(&bytes).context("the node's backup")?;
+    let header = Backup::decode(&bytes).context("the node's backup")?.header;
     write_durably(&args.file, &bytes).with_context(|| format!("cannot write {path}"))?;
     print(&format!(
         "Wrote {path}: region `{}` of cluster `{}`, with {} at log index {}.\n\
-         A restore of it loses every later change.\n",
-        backup.source.region,
-        backup.source.cluster_name,
-        rooms(backup.image.state.rooms.len()),
-        backup.image.origin.index,
+         A restore of it loses every later change. Keep the configuration too: the file opens only with {}.\n",
+        header.region,
+        header.cluster_name,
+        rooms(header.rooms),
+        header.log_index,
+        if config.has_lasting_secret {
+            "today's cluster.secret"
+        } else {
+            "one of today's API secrets"
+        },
     ));
     Ok(())
 }

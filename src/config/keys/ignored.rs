@@ -59,10 +59,6 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["webhook.url_notifier", "webhook.resource_url_notifier"],
     ),
     (
-        "set room.revoke_tokens_on_removal instead",
-        &["token_revocation"],
-    ),
-    (
         "the worker with the least load gets a job; recording and HTTP endpoints are not supported",
         &["agents"],
     ),

@@ -37,13 +37,13 @@ pub(super) const KEYS: &[Key] = &[
         "room.audience_after",
         "number",
         "500",
-        "Once the log has this many participants of a room, further clients that may not publish join as viewers, outside the log. See audience.md. 0: never.",
+        "Once a room has this many regular participants, further clients that may not publish join as viewers. See audience.md. 0: never.",
     ),
     node(
         "room.audience_deliveries_per_second",
         "number",
         "10000",
-        "Packets times recipients per second that broadcasts from outside the stage may cost one media thread, per room. Viewers miss further ones. 0: no limit.",
+        "A large room's chat budget, in delivered packets per second and media thread. Viewers miss the broadcasts above it. See audience.md. 0: no limit.",
     ),
     node(
         "room.enable_full_room_in_webhooks",
@@ -56,6 +56,18 @@ pub(super) const KEYS: &[Key] = &[
         "true or false",
         "false",
         "`RemoveParticipant` without `revoke_token_ts` revokes the identity's earlier tokens for 30 days. Tokens need an accurate `nbf` or `iat`. Use the same value on all nodes.",
+    ),
+    node(
+        "token_revocation.enabled",
+        "true or false",
+        "false",
+        "`RemoveParticipant` revokes the identity's tokens that are over a minute old. A change of permissions does so too, except for tokens that grant exactly the new permissions. Use the same value on all nodes.",
+    ),
+    node(
+        "token_revocation.ttl",
+        "duration",
+        "11m10s",
+        "The least time for which a revocation is kept. Each is kept for 30 days, so a longer time causes a warning.",
     ),
     node(
         "room.restart_failed_agent_jobs",
@@ -103,7 +115,7 @@ pub(super) const KEYS: &[Key] = &[
         "room.playout_delay.enabled",
         "true or false",
         "false",
-        "Whether rooms without a playout delay of their own get the one below. See codecs.md.",
+        "Whether rooms without a playout delay of their own get the one below. See media.md.",
     ),
     cluster(
         "room.playout_delay.min",

@@ -64,6 +64,12 @@ pub(super) const KEYS: &[Key] = &[
         "The URL that the Ingress API gives to WHIP encoders. It must lead to `/w` on the nodes, or on the ingress worker.",
     ),
     node(
+        "ingress.whip_instant_picture",
+        "true or false",
+        "false",
+        "A late viewer of a WHIP stream starts from the last key frame, even if that is older than its token. Otherwise it waits for the next one. Use it only if all such streams are public.",
+    ),
+    node(
         "ingress.whip_worker_url",
         "URL",
         "`whip_base_url`",

@@ -1,6 +1,10 @@
 //! The reports about one room that a node sends and receives. They replace a directory of viewers.
 //!
 //! A node with viewers reports once a second if anything changed, and otherwise every five seconds.
+//!
+//! A report has the node's viewer counts and chat rate, the changes of chat senders, 32 bytes for
+//! each join or resume, and 16 for each ended session. The latter keep a token from resuming after
+//! the node's loss. The log lists a node as an audience node until 20 s after its last viewer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

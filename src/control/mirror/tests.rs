@@ -410,17 +410,22 @@ fn mirror_retries_only_the_records_that_the_local_state_has_lost() {
 }
 
 #[test]
-fn deletion_is_remembered_for_a_day_only_if_a_region_may_have_missed_it() {
+fn deletion_is_remembered_until_ten_minutes_after_every_region_could_import_it() {
     let delete = || Command::DeleteRoom { room: "r".into() };
-    let silence = || silence(&Site::new(1), &["r0"]);
-    for (commands, minutes) in [
-        (vec![delete()], 10),
-        (vec![silence(), delete()], 24 * 60),
-        (vec![delete(), silence()], 24 * 60),
+    let report = |silent| silence(&Site::new(1), silent);
+    for (commands, outage_days) in [
+        (vec![delete()], 0),
+        (vec![report(&["r0"]), delete()], 3),
+        (vec![delete(), report(&["r0"])], 3),
     ] {
         let site = &mut regions_with_participant()[1];
         commands.into_iter().for_each(|command| site.done(command));
-        for (minutes, is_remembered) in [(minutes - 1, true), (3, false)] {
+        for _ in 0..outage_days {
+            site.done(Command::Expire);
+            site.clock.0 += 24 * 3_600_000;
+        }
+        site.done(report(&[]));
+        for (minutes, is_remembered) in [(9, true), (3, false)] {
             site.clock.0 += minutes * 60_000;
             site.done(Command::Expire);
             assert_eq!(

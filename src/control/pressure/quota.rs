@@ -2,6 +2,15 @@
 //!
 //! Each pause makes a call cheaper: more datagrams share a wakeup, and a client's packets share a send call.
 //! Without it, the kernel throttles the process. That delays media more, and leaves signalling and Raft no time.
+//!
+//! The pauses are 20, 40 and 60 ms, and the first about halves a call's cost. A pause of 180 ms is
+//! used only for a minute after a peer's loss, or after this node's start in a region with calls. A
+//! small UDP buffer shortens the pauses, so that no datagram is lost.
+//!
+//! During a pause, the node restores 40 clients a second for each core of its quota, and none while
+//! datagrams wait 160 ms. Resumes join that queue unless another node has spare capacity. A resume
+//! waits at most 2 s, or 10 s with the JavaScript SDK. A restore waits at most 10 s, or 1 s after
+//! its client's resume.
 
 use std::time::{Duration, Instant};
 

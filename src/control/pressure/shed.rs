@@ -2,6 +2,9 @@
 //!
 //! Only a room whose traffic has just grown can pause: one that has arrived, or one that floods. So a running
 //! call never pauses for another room's sake.
+//!
+//! After a peer's loss, a node at 95 % of its CPU quota pauses such rooms at once, before any call
+//! is late. It reports a pressure of at least 80 while it has paused rooms.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

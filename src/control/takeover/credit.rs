@@ -3,7 +3,7 @@
 //!
 //! After a takeover, the new home starts each SSRC a fixed distance above the checkpoint's index.
 //! The current home must stay below that start, or both would use the same nonce. This applies to
-//! every checkpoint that can still be restored. See `docs/adr/2026-12-28-srtp-send-credit.md`.
+//! every checkpoint that can still be restored. See `docs/adr/standby-candidate.md`.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Moves peer connections between engines. See `docs/takeover.md`.
+//! Moves peer connections between engines. See `docs/internals/takeover.md`.
 //!
 //! The previous home takes a snapshot of each connection and sends it encrypted. The new home
 //! restores the connection from the snapshot. If the previous home is still running, it can proxy

@@ -2,7 +2,12 @@
 //!
 //! RED and Opus FEC recover one packet of each outage, and a retransmission mostly comes too late. A copy
 //! at a distance outlasts most outages, for any codec and for encrypted tracks. The router passes in what
-//! NACKs and receiver reports say about the link. See `docs/adr/2026-12-31-loss-repair.md`.
+//! NACKs and receiver reports say about the link. See `docs/adr/loss-repair.md`.
+//!
+//! Copies start after two outages within 10 s, or after a report of about 8 % loss from a client
+//! without NACKs. They end after 15 s of speech without that loss, or when video overloads the
+//! link. They pause if they add 100 ms to the round trip, or raise the reported loss above about 23
+//! %. Copies and retransmissions together at most double a client's audio bytes.
 
 use std::time::{Duration, Instant};
 

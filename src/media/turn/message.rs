@@ -45,7 +45,7 @@ pub enum TurnError {
     Challenge,
     /// The nonce differs from the one issued to this client.
     StaleNonce,
-    /// Unknown user or wrong password. RFC 8489 specifies 401, but LiveKit's tests require 400.
+    /// Unknown user or wrong password.
     BadCredentials,
     /// The credentials have expired.
     ExpiredCredentials,
@@ -80,8 +80,8 @@ impl TurnError {
         match self {
             Self::Challenge => (401, "challenge"),
             Self::StaleNonce => (438, "stale_nonce"),
-            Self::BadCredentials => (400, "bad_credentials"),
-            Self::ExpiredCredentials => (400, "expired_credentials"),
+            Self::BadCredentials => (401, "bad_credentials"),
+            Self::ExpiredCredentials => (401, "expired_credentials"),
             Self::OtherUser => (441, "other_user"),
             Self::Malformed => (400, "malformed"),
             Self::UnknownAttribute => (420, "unknown_attribute"),

@@ -94,9 +94,7 @@ impl State {
     /// As `Command::Join`, but the room must exist. The caller checks `max_participants`.
     pub fn admit_viewer(&self, join: &Join, at: UnixMillis) -> Result<Participant, Rejection> {
         check_limits(join)?;
-        if self.is_revoked(&join.room, join.identities(), join.token_issued_at) {
-            return Err(Rejection::TokenRevoked);
-        }
+        self.check_token(join)?;
         let at = at.max(self.room(&join.room)?.created_at);
         // A removal must not apply to a later session, whatever the clocks say.
         let at = at.above(self.viewers_removed_until(&join.room, &join.identity));
@@ -132,9 +130,8 @@ impl State {
             edit.finish(context);
         }
         let removal = Revocation {
-            before: UnixMillis(0),
-            until: context.at.after(limit::VIEWER_REMOVAL_MS),
             viewers_until: Some(joined_until),
+            ..Revocation::until(context.at.after(limit::VIEWER_REMOVAL_MS))
         };
         self.revoke(RevocationKey::of(room, identity), removal);
         Ok(done(self.room(room)?.version))

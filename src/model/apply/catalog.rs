@@ -38,8 +38,8 @@ impl State {
             .filter_map(|(_, entry)| entry.live())
     }
 
-    /// Replaces the catalog without any event, and returns the previous entries. A backup stores them
-    /// apart, because they hold secrets.
+    /// Replaces the catalog without any event, and returns the previous entries. A backup in format 5
+    /// stores them apart.
     pub fn replace_catalog(&mut self, entries: Vec<Entry>) -> Vec<Entry> {
         let previous = self.catalog();
         previous.keys().for_each(|key| self.end_entry(key));
@@ -63,6 +63,11 @@ impl State {
                 .ok_or(Rejection::EntryNotFound(key.kind))
         };
         let value = match command {
+            CatalogCommand::Restore(entry) => {
+                entry.value.check()?;
+                self.merge_entry(context, &Arc::new(entry.clone()));
+                return Ok(done(Version(0)));
+            }
             CatalogCommand::Create(_) if known.is_some() => return Ok(done(Version(0))),
             CatalogCommand::Create(value) => {
                 limit::check(

@@ -10,6 +10,20 @@ use crate::limit::EXPIRED_MAX;
 use crate::participant::LeaveReason;
 
 impl State {
+    /// Moves the joins that lie ahead to the command's timestamp. Otherwise a takeover would take new messages
+    /// for ones from before the join, and replay none of them.
+    pub(super) fn step_clock_back(&mut self, context: &mut Context<'_>) -> Reply {
+        let at = context.at;
+        for (name, room) in &self.rooms.clone() {
+            for one in room.participants.values().filter(|one| one.joined_at > at) {
+                let mut edit = self.edit(name, at);
+                edit.participant_unversioned(&one.identity, |one| one.joined_at = at);
+                edit.finish(context);
+            }
+        }
+        super::done(Version(0))
+    }
+
     /// Handles up to `EXPIRED_MAX` deadlines at or before the command's timestamp.
     pub(super) fn expire(&mut self, context: &mut Context<'_>) -> Reply {
         let due: Vec<Due> = self
@@ -22,6 +36,9 @@ impl State {
         let mut rooms = 0;
         let mut participants = 0;
         for due in due {
+            if self.keep_for_unreachable_region(context.at, &due) {
+                continue;
+            }
             match due {
                 Due::Participant(room, identity) => late.entry(room).or_default().push(identity),
                 Due::Room(room) => {

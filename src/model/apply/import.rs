@@ -309,7 +309,9 @@ impl State {
     ) -> bool {
         let is_change = match self.revocations.get(&key) {
             Some(known) => {
-                known.before < revocation.before || known.viewers_until < revocation.viewers_until
+                known.before < revocation.before
+                    || known.viewers_until < revocation.viewers_until
+                    || known.permission_change < revocation.permission_change
             }
             None if self.revocations.len() < limit::REVOCATIONS_MAX => true,
             None => self

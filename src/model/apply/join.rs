@@ -128,11 +128,19 @@ impl State {
         participant.activate_by = (!is_active).then(|| at.after(limit::ACTIVATION_MS));
     }
 
-    fn check_join(&self, join: &Join) -> Result<(), Rejection> {
-        check_limits(join)?;
-        if self.is_revoked(&join.room, join.identities(), join.token_issued_at) {
+    pub(super) fn check_token(&self, join: &Join) -> Result<(), Rejection> {
+        let issued_at = join.token_issued_at;
+        if self.is_revoked(&join.room, join.identities(), issued_at)
+            || self.is_permission_revoked(&join.room, &join.identity, issued_at, &join.permission)
+        {
             return Err(Rejection::TokenRevoked);
         }
+        Ok(())
+    }
+
+    fn check_join(&self, join: &Join) -> Result<(), Rejection> {
+        check_limits(join)?;
+        self.check_token(join)?;
         let replaced = self.present(&join.room, &join.identity).ok();
         if join.owner.is_some() && replaced.is_some_and(|(_, one)| one.owner != join.owner) {
             let text = "another participant has this publish-only identity";

@@ -85,6 +85,7 @@ pub(super) fn matches_details(participant: &Participant, update: &ParticipantUpd
         attributes,
         permission: _,
         is_from_api: _,
+        attribute_bytes_max: _,
     } = update;
     let present = |key| participant.attributes.get(key).map_or("", String::as_str);
     name.as_ref().is_none_or(|name| *name == participant.name)

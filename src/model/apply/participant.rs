@@ -1,11 +1,10 @@
-//! Activates, updates and removes participants, and revokes their tokens.
+//! Activates, updates and removes participants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Context, State, done};
 use crate::command::{Outcome, ParticipantUpdate, Rejection, Reply};
-use crate::deadline::Due;
 use crate::event::RoomEvent;
 use crate::holders::RevocationKey;
 use crate::id::{Epoch, Identity, ParticipantSid, RoomName, TrackSid, UnixMillis, Version};
@@ -104,8 +103,7 @@ impl State {
                 RevocationKey::of(room, identity),
                 Revocation {
                     before,
-                    until,
-                    viewers_until: None,
+                    ..Revocation::until(until)
                 },
             );
         }
@@ -204,45 +202,6 @@ impl State {
         });
         Ok(participant_reply(edit.finish(context), &participant))
     }
-
-    /// Removes a token revocation and its expiry deadline.
-    pub(super) fn end_revocation(&mut self, key: RevocationKey) {
-        let removed = self.revocations.remove(&key);
-        if let Some(revocation) = removed {
-            let due = Due::Revocation(key);
-            self.deadlines.change(due, Some(revocation.until), None);
-        }
-    }
-
-    pub(super) fn revoke(&mut self, key: RevocationKey, revocation: Revocation) {
-        let earlier = self.revocations.get(&key).copied();
-        if earlier.is_none() && self.revocations.len() >= limit::REVOCATIONS_MAX {
-            self.end_first_revocation();
-        }
-        let merged = earlier.map_or(revocation, |earlier| Revocation {
-            before: earlier.before.max(revocation.before),
-            until: earlier.until.max(revocation.until),
-            viewers_until: earlier.viewers_until.max(revocation.viewers_until),
-        });
-        let due = Due::Revocation(key);
-        self.deadlines.change(
-            due,
-            earlier.map(|earlier| earlier.until),
-            Some(merged.until),
-        );
-        self.revocations.insert(key, merged);
-    }
-
-    fn end_first_revocation(&mut self) {
-        let first = self
-            .revocations
-            .iter()
-            .min_by_key(|(_, revocation)| revocation.until)
-            .map(|(key, _)| *key);
-        if let Some(key) = first {
-            self.end_revocation(key);
-        }
-    }
 }
 
 /// Returns the updated record, or a rejection if it exceeds a limit.
@@ -258,6 +217,12 @@ fn updated(before: &Participant, update: &ParticipantUpdate) -> Result<Participa
     }
     set_attributes(&mut after.attributes, &update.attributes);
     limit::check_attributes(&after.attributes)?;
+    if let Some(limits) = update.attribute_bytes_max {
+        let [old, new] = [before, &after].map(|one| limit::attribute_bytes(&one.attributes));
+        for ((old, new), max) in old.into_iter().zip(new).zip(limits) {
+            limit::check("bytes of attributes", new, max.max(old))?;
+        }
+    }
     if let Some(permission) = &update.permission {
         after.permission = permission.clone();
     }

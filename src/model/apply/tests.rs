@@ -1,11 +1,13 @@
 //! Tests of the replies, events and state changes of individual commands.
 
 mod audience;
+mod budget;
 mod formats;
 mod nodes;
 mod operations;
 mod owners;
 mod property;
+mod revocations;
 mod routes;
 mod services;
 mod tracks;
@@ -433,6 +435,7 @@ fn commands_that_change_nothing_are_answered_without_a_log_entry() {
     let track = TrackSid::from("TR_1");
     let update = ParticipantUpdate {
         is_from_api: None,
+        attribute_bytes_max: None,
         name: Some("Ann".to_owned()),
         metadata: Some("m".to_owned()),
         attributes: BTreeMap::from([("k".to_owned(), "v".to_owned())]),

@@ -203,7 +203,15 @@ impl State {
 
     fn queue(&mut self, at: UnixMillis, room: &Room, notices: &[Notice]) {
         let webhooks: Vec<_> = self.webhooks_of(room).into_iter().cloned().collect();
-        let summary = room.summary(0);
+        let mut summary = room.summary(0);
+        // The events are part of the state, so all replicas must count alike.
+        if let Some(details) = &mut summary.details
+            && !webhooks.is_empty()
+            && !self.all_read(19)
+        {
+            details.participants = room.participants.counts().seats;
+            details.publishers = room.participants.counts().publishers;
+        }
         let name_only = summary.name_only();
         for notice in notices {
             let wanting = webhooks

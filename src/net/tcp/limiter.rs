@@ -3,8 +3,10 @@
 //! [`super::Port`] acquires a [`Permit`] for each connection. At the limit, the connection that has
 //! been idle longest is evicted. Idle connections therefore never lock out new clients.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
@@ -20,7 +22,7 @@ const EVICTING_MAX: usize = 64;
 pub struct ConnectionLimits {
     /// Maximum concurrent connections.
     pub connections: usize,
-    /// Maximum concurrent connections per client address. 0 means no limit.
+    /// Maximum concurrent connections per client address that have not authenticated. 0 means no limit.
     pub per_address: usize,
     /// Networks exempt from the per-address limit. Loopback is always exempt.
     pub proxies: Vec<Network>,
@@ -131,6 +133,7 @@ impl ConnectionLimiter {
         Ok(Permit {
             limiter: self.clone(),
             address,
+            is_authenticated: AtomicBool::new(false),
             eviction,
             idle_key: Mutex::new(Some(idle_key)),
         })
@@ -207,6 +210,8 @@ impl State {
 pub struct Permit {
     limiter: ConnectionLimiter,
     address: Option<IpAddr>,
+    /// Once set, the connection no longer counts for `address`.
+    is_authenticated: AtomicBool,
     eviction: Arc<Notify>,
     /// Key in the eviction queue while the connection is idle. Shared by the socket and the request
     /// handlers.
@@ -231,7 +236,32 @@ impl Permit {
     pub fn mark_idle(&self) {
         let mut own = self.idle_key();
         if own.is_none() {
-            *own = Some(self.limiter.lock().mark_idle(self.address, &self.eviction));
+            let address = if self.is_authenticated.load(Ordering::Relaxed) {
+                None
+            } else {
+                self.address
+            };
+            *own = Some(self.limiter.lock().mark_idle(address, &self.eviction));
+        }
+    }
+
+    /// Takes the connection out of its address's limit. A proxy or a NAT has many valid clients at one address.
+    pub fn mark_authenticated(&self) {
+        let idle_key = self.idle_key();
+        if self.is_authenticated.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let Some(address) = self.address else { return };
+        let mut state = self.limiter.lock();
+        if let Entry::Occupied(mut entry) = state.addresses.entry(address) {
+            let counted = entry.get_mut();
+            counted.open -= 1;
+            if let Some(idle_key) = *idle_key {
+                counted.idle.remove(&idle_key);
+            }
+            if counted.open == 0 {
+                entry.remove();
+            }
         }
     }
 
@@ -248,15 +278,9 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.mark_active();
-        let mut state = self.limiter.lock();
-        state.open -= 1;
-        let Some(address) = self.address else { return };
-        if let Some(entry) = state.addresses.get_mut(&address) {
-            entry.open -= 1;
-            if entry.open == 0 {
-                state.addresses.remove(&address);
-            }
-        }
+        // This releases the address's share.
+        self.mark_authenticated();
+        self.limiter.lock().open -= 1;
     }
 }
 
@@ -311,6 +335,22 @@ mod tests {
         drop(busy);
         assert_eq!(limiter.open(), 0);
         assert!(acquire(&limiter, "10.0.0.2").is_ok());
+    }
+
+    #[test]
+    fn authenticated_connections_count_only_for_the_node() {
+        let limiter = limiter(5, 1);
+        let open = || acquire(&limiter, "10.0.0.1").inspect(Permit::mark_active);
+        let valid: Vec<_> = (0..3)
+            .map(|_| open().inspect(Permit::mark_authenticated).expect("free"))
+            .collect();
+        let unknown = open().expect("free");
+        assert!(open().is_err());
+        drop(valid);
+        assert!(open().is_err(), "a share is released once");
+        drop(unknown);
+        assert_eq!(limiter.open(), 0);
+        assert!(limiter.lock().addresses.is_empty());
     }
 
     #[test]

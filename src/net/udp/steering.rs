@@ -4,6 +4,9 @@
 //! The sockets form an `SO_REUSEPORT` group, and a classic BPF program picks the socket for each
 //! datagram (socket(7)). That needs no privilege. SRTCP encrypts everything after the first header
 //! (RFC 3711 §3.4), so the program classifies compound packets by length.
+//!
+//! The Python SDK puts each NACK behind a report. So a report counts as routine only if nothing
+//! follows it, or as many bytes as a REMB for one or two streams has.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};

@@ -48,18 +48,21 @@ mod peers;
 mod read;
 mod regions;
 mod relay_stats;
+mod reports;
 mod service;
 mod stats;
 mod stream;
 mod takeovers;
 #[cfg(test)]
 mod tests;
+mod token_file;
 mod viewers;
 mod web;
 mod webhooks;
 
 pub use error::Starting;
 pub use peers::routes_for_peers;
+pub use token_file::TokenFile;
 
 #[cfg(feature = "fuzzing")]
 pub use page::check_page;
@@ -100,7 +103,7 @@ pub type StatsFuture = Pin<Box<dyn Future<Output = Vec<Stats>> + Send>>;
 pub struct AdminContext {
     /// The value of `cluster.backup_regions`.
     pub backup_regions: Vec<flotilla_model::id::Region>,
-    /// The value of `room.revoke_tokens_on_removal`.
+    /// Whether `room.revoke_tokens_on_removal` or `token_revocation.enabled` is set.
     pub revokes_on_removal: bool,
     /// The value of `room.enable_remote_unmute`.
     pub may_unmute: bool,
@@ -126,8 +129,12 @@ pub struct AdminContext {
     pub relay_health: RelayHealth,
     /// What a backup records besides the replicated state.
     pub backup_source: crate::backup::Source,
-    /// Seals the stream keys in a backup.
-    pub secrets: crate::secret::Secrets,
+    /// The secrets that open a backup.
+    pub keyring: crate::keyring::Keyring,
+    /// This node's API keys.
+    pub keys: flotilla_signal::token::Keys,
+    /// What keeps this node from being drained.
+    pub drain: crate::control::drain::Progress,
     /// Counts the calls that the token check refuses.
     pub refused: crate::telemetry::Counters,
     /// Opens the settings of ingresses.
@@ -139,8 +146,22 @@ pub struct AdminContext {
 pub struct AdminAccess {
     /// Bearer token. If set, every admin RPC must carry it, even over TLS.
     pub token: Option<String>,
+    /// Where the token is, if the node has generated it.
+    pub token_file: Option<TokenFile>,
     /// TLS settings, or `None` to serve plaintext.
     pub tls: Option<AdminTls>,
+}
+
+impl AdminAccess {
+    /// Whether a caller needs a token or a client certificate.
+    #[must_use]
+    pub fn authenticates(&self) -> bool {
+        self.token.is_some()
+            || self
+                .tls
+                .as_ref()
+                .is_some_and(|tls| tls.client_authority.is_some())
+    }
 }
 
 /// TLS settings of the admin port, PEM-encoded.
@@ -206,7 +227,7 @@ pub async fn serve_while_starting(
     };
     let routes = web::routes(
         &access,
-        TokenInterceptor::new(access.token.as_deref(), refused),
+        TokenInterceptor::new(&access, refused),
         Router::new().fallback(respond),
         Router::new().fallback(unavailable),
     );
@@ -230,7 +251,7 @@ pub async fn serve(
     let address = port.address()?;
     check_access(address, &access)?;
     let (stop, stopping) = watch::channel(false);
-    let auth = TokenInterceptor::new(access.token.as_deref(), context.refused.clone());
+    let auth = TokenInterceptor::new(&access, context.refused.clone());
     let (health, health_service) = tonic_health::server::health_reporter();
     let group = context.group.clone();
     // Set the health status before the first call arrives.
@@ -271,11 +292,7 @@ fn methods(context: AdminContext, stopping: watch::Receiver<bool>) -> Router {
 }
 
 fn check_access(address: std::net::SocketAddr, access: &AdminAccess) -> Result<(), AdminError> {
-    let certified = access
-        .tls
-        .as_ref()
-        .is_some_and(|tls| tls.client_authority.is_some());
-    if access.token.is_some() || certified || address.ip().is_loopback() {
+    if access.authenticates() || address.ip().is_loopback() {
         return Ok(());
     }
     Err(AdminError::Unprotected { address })

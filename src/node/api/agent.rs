@@ -66,7 +66,12 @@ pub(super) async fn open(
         .await
     {
         Ok(claims) if may_register(&claims) => claims,
-        Ok(_) => return refuse(401, "a worker needs a token with the grant `agent`"),
+        Ok(_) => {
+            return refuse(
+                401,
+                "a worker needs a token with the grant `agent`, and without `room` and `roomJoin`",
+            );
+        }
         Err(error) => return refuse(401, &error.to_string()),
     };
     if !shared.is_open() {
@@ -255,6 +260,9 @@ impl WorkerTask {
             for message in session.follow(&state) {
                 self.send(message).await?;
             }
+            for step in session.decline_without_key(&state) {
+                self.execute(step).await?;
+            }
             if load_update.is_empty()
                 && let Some(load) = session.load_update(&state)
             {
@@ -327,7 +335,8 @@ impl WorkerTask {
     }
 
     async fn send(&mut self, message: Message) -> anyhow::Result<()> {
-        let payload = agent::encode(self.format, message)?;
+        let payload =
+            agent::encode(self.format, message).context("a message has no form in JSON")?;
         let frame = match self.format {
             Format::Protobuf => Frame::Binary(payload.into()),
             Format::Json => Frame::Text(String::from_utf8(payload)?.into()),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use flotilla_config::Config;
 use flotilla_net::memory::{Budget, Share};
 use futures_util::StreamExt as _;
@@ -109,6 +109,10 @@ impl Bodies {
     }
 
     async fn read_all(&self, body: Body) -> Result<(Vec<u8>, Share), BodyError> {
+        // The hint is the request's `Content-Length`.
+        if body.size_hint().lower() > self.bytes_max as u64 {
+            return Err(BodyError::TooLarge(self.bytes_max));
+        }
         let begun = Instant::now();
         let mut bytes = Vec::new();
         let mut memory = self.memory.share();

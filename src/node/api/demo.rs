@@ -87,7 +87,7 @@ async fn session(State(shared): State<Arc<Shared>>, Query(query): Query<SessionQ
     if query.room.is_empty() || query.identity.is_empty() {
         return text(400, "room and identity are needed");
     }
-    let Some(key) = shared.config.keys.first() else {
+    let Some((key, secret)) = shared.sessions.config.keys.first() else {
         return text(503, "this node has no API key");
     };
     let now = wall_clock_ms() / 1000;
@@ -104,7 +104,7 @@ async fn session(State(shared): State<Arc<Shared>>, Query(query): Query<SessionQ
         }),
         ..Claims::default()
     };
-    match token::create(claims, &key.key, &key.secret) {
+    match token::create(claims, &key, &secret) {
         Ok(token) => Json(json!({
             "token": token,
             "room": query.room,

@@ -2,7 +2,7 @@
 //!
 //! This node acts as a reverse proxy over a gRPC stream. The other node sees an ordinary HTTP
 //! connection, and [`relay`] keeps the client's socket if that node is lost.
-//! See `docs/adr/2026-12-30-colocation.md`.
+//! See `docs/adr/colocation.md`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

@@ -48,6 +48,11 @@ pub(super) async fn place(
     if shared.group.state().all_nodes().nth(1).is_some()
         && let Ok(connect) = rtc::parse(&shared, endpoint, parts.uri.query(), &parts.headers)
     {
+        super::serve::mark_authenticated(&parts);
+        // A drained node passes no client on, and the endpoint refuses it. A forwarder tries its next node.
+        if shared.drain.is_closed() && parts.extensions.get::<Forwarded>().is_none() {
+            return next.run(Request::from_parts(parts, body)).await;
+        }
         // A forwarding node would not wait this long, and has given its client a turn already.
         // With a spare node, resumes move rooms there, and a wait would prolong the overload.
         if connect.parameters.reconnect.is_some()

@@ -166,8 +166,8 @@ pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpEr
             text: Rejection::RoomNotFound.to_string(),
         });
     }
-    if connect.parameters.reconnect.is_some() {
-        // Accept a resume even on a draining node, because native clients try to resume only once.
+    // Native clients try to resume only once, so a draining node accepts that until it is safe to stop.
+    if connect.parameters.reconnect.is_some() && !shared.drain.is_closed() {
         return Ok(connect);
     }
     if !shared.is_open() {

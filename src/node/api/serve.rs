@@ -53,7 +53,7 @@ pub trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// Serves one connection. Each request has the client's `IpAddr` among its extensions.
+/// Serves one connection. Each request has the client's `IpAddr` and the connection's [`Activity`] among its extensions.
 pub async fn serve_one(
     stream: Box<dyn Io>,
     (activity, metrics): (Arc<Activity>, Arc<PortMetrics>),
@@ -68,6 +68,7 @@ pub async fn serve_one(
         let negotiated = negotiated.clone();
         let activity = of_requests.clone();
         request.extensions_mut().insert(activity.client.ip());
+        request.extensions_mut().insert(activity.clone());
         async move {
             activity.enter(Phase::Request);
             let response = router.call(request).await;
@@ -75,7 +76,10 @@ pub async fn serve_one(
             // connection.
             let is_upgrade = matches!(&response, Ok(response)
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS);
-            if !is_upgrade {
+            if is_upgrade {
+                // Every WebSocket needs a valid token.
+                activity.permit.mark_authenticated();
+            } else {
                 activity.enter(Phase::Idle);
             }
             response.inspect(|response| negotiated.observe(response))
@@ -91,6 +95,13 @@ pub async fn serve_one(
     };
     let closed = &metrics.closed;
     closed.with_label_values(&[reason]).inc();
+}
+
+/// Takes the connection of a request with a valid token out of its address's limit.
+pub(super) fn mark_authenticated(request: &http::request::Parts) {
+    if let Some(activity) = request.extensions.get::<Arc<Activity>>() {
+        activity.permit.mark_authenticated();
+    }
 }
 
 /// Serves a connection that another node forwards. That node enforces the limits and timeouts.

@@ -121,6 +121,7 @@ async fn answer(
             return Err(error);
         }
     };
+    super::serve::mark_authenticated(head);
     let (body, _memory) = shared.bodies.read(body).await.map_err(|error| {
         let code = match error {
             BodyError::NoMemory => Code::Unavailable,
@@ -431,11 +432,25 @@ async fn execute(
     command: Command,
 ) -> Result<Result<Reply, CommitError>, ApiError> {
     check_rate(shared, &command)?;
-    let result = shared
-        .sessions
-        .executor
-        .execute(request, command, durability(shared, headers)?);
-    Ok(result.await.map_err(CommitError::from))
+    let durability = durability(shared, headers)?;
+    let executor = &shared.sessions.executor;
+    if let Command::Catalog(change) = &command {
+        shared.catalog.prepare(change).await?;
+        let result = executor.execute(request, command, durability).await;
+        if result.is_ok() {
+            shared.catalog.confirm().await?;
+        }
+        return Ok(result.map_err(CommitError::from));
+    }
+    let revokes = shared.sessions.config.has_token_revocation && shared.group.state().all_read(19);
+    let result = if revokes && matches!(command, Command::UpdateParticipant { .. }) {
+        executor
+            .update_and_revoke(request, command, durability)
+            .await
+    } else {
+        executor.execute(request, command, durability).await
+    };
+    Ok(result.map_err(CommitError::from))
 }
 
 async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError> {

@@ -2,6 +2,10 @@
 //!
 //! A POST starts a session on the room's node. Any node takes a later PATCH to the session, and
 //! executes a DELETE. A path may contain a stream key, so it is never logged.
+//!
+//! A PATCH that only adds candidates needs no credential, and checks neither the session nor
+//! `If-Match`. For WHEP and browsers, the `Location` therefore ends in a hash of the offer's
+//! `ice-ufrag`. A fragment with another one is an ICE restart, and needs the credential.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -105,6 +109,7 @@ async fn handle(
                 return Err(error);
             }
         };
+        super::serve::mark_authenticated(&parts);
         match segments.resource {
             None => create(&shared, caller, parameters, &mut parts, body).await,
             Some(resource) if parts.method == Method::DELETE => {

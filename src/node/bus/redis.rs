@@ -1,6 +1,6 @@
 //! The node's two connections to Redis: one publishes, and one has the node's fixed subscriptions.
 //!
-//! A node sets no key, so any member of a Redis Cluster will do. It opens the streams itself, because the
+//! The bus sets no key, so any member of a Redis Cluster will do. It opens the streams itself, because the
 //! `redis` crate cannot verify a certificate against `redis.tls.server_name`. No message is ever sent twice.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -281,6 +281,31 @@ impl Redis {
             bail!("Redis has closed the connection")
         };
         tokio::select! { failure = check => failure, failure = receive => failure }
+    }
+
+    /// Opens a connection to the server that has `key`.
+    pub(super) async fn connect_for(&self, key: &str) -> anyhow::Result<MultiplexedConnection> {
+        let through = async |address: &str| {
+            let (mut connection, _) = self
+                .connect(&self.locate(address).await?, &self.config.login)
+                .await?;
+            let Err(error) = cmd("HLEN").arg(key).exec_async(&mut connection).await else {
+                return anyhow::Ok(connection);
+            };
+            // A member of a Redis Cluster names the one with the key's slot.
+            match error.redirect_node() {
+                Some((member, _)) => Ok(self.connect(member, &self.config.login).await?.0),
+                None => Err(error.into()),
+            }
+        };
+        let mut result = Err(anyhow!("redis has no address"));
+        for address in &self.config.addresses {
+            result = within(TIMEOUT, through(address)).await;
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
     }
 
     /// Returns the master by the first sentinel that answers, if there are sentinels.

@@ -2,9 +2,12 @@
 //!
 //! The decision logic is in [`flotilla_control::drain`].
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use flotilla_control::drain::Plan;
+use flotilla_control::drain::{Closer, Plan, Remaining};
+use flotilla_model::State;
 use flotilla_model::command::{Command, Rehome};
 use flotilla_model::id::NodeId;
 use flotilla_raft::Group;
@@ -18,12 +21,61 @@ use crate::proposal::new_request;
 /// Capacity of the queue of planned participant moves. A full queue pauses the drain planner.
 pub const MOVE_QUEUE_MAX: usize = 256;
 
+/// What this node still serves during a drain. Cheap to clone.
+#[derive(Clone)]
+pub struct Progress {
+    hub: Hub,
+    forwarded: Arc<dyn Fn() -> usize + Send + Sync>,
+    is_closed: Arc<AtomicBool>,
+}
+
+impl Progress {
+    /// Creates the view. `forwarded` counts the WebSockets that this node forwards.
+    pub fn new(hub: Hub, forwarded: impl Fn() -> usize + Send + Sync + 'static) -> Self {
+        Self {
+            hub,
+            forwarded: Arc::new(forwarded),
+            is_closed: Arc::default(),
+        }
+    }
+
+    /// Whether the node has moved its clients, and takes no resume any more.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Counts the clients. It visits every room.
+    #[must_use]
+    pub fn remaining(&self) -> Remaining {
+        Remaining {
+            is_closed: self.is_closed(),
+            sessions: self.hub.session_count(),
+            forwarded: (self.forwarded)(),
+        }
+    }
+
+    /// Applies the decision of `closer`. A node that `is_stopping` closes its ports by its own schedule.
+    pub fn update(&self, closer: &mut Closer, state: &State, is_stopping: bool) {
+        let has_clients = || {
+            let remaining = self.remaining();
+            remaining.sessions + remaining.forwarded > 0
+        };
+        if !is_stopping {
+            let is_closed = closer.is_closed(Instant::now(), state, has_clients);
+            self.is_closed.store(is_closed, Ordering::Relaxed);
+        }
+    }
+}
+
 /// Plans participant moves while this node is draining, and sends them to `moves`. Runs until the
-/// task is dropped. `drain_others` moves clients that the log does not list on this node.
+/// task is dropped. `drain_others` moves clients that the log does not list on this node. `after_step` sees
+/// each state that was planned for.
 pub async fn watch(
     mut plan: Plan,
     group: Group,
     drain_others: impl Fn(usize) -> usize,
+    mut after_step: impl FnMut(&State),
     moves: mpsc::Sender<Vec<Rehome>>,
 ) {
     loop {
@@ -35,6 +87,7 @@ pub async fn watch(
         let state = group.state();
         let picked = plan.pick(Instant::now(), &state);
         plan.pick_viewers(&state, &drain_others);
+        after_step(&state);
         if !picked.is_empty() && moves.send(picked).await.is_err() {
             return;
         }

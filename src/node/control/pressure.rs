@@ -29,8 +29,9 @@ const RESOURCES_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Durati
 /// Time below [`SPARE`] after which the recovery is logged. A limited rate of calls fills a node several times a second.
 const RECOVERED_AFTER: Duration = Duration::from_secs(3);
 
-/// Samples the node until the task is dropped. `data_dir` names the disk to watch.
-pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
+/// Samples the node until the task is dropped. `data_dir` names the disk to watch. `configured_budget` is
+/// `limit.max_state_size`.
+pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>, configured_budget: usize) {
     let mut check = HealthCheck::default();
     let mut sickness = Sickness::default();
     let mut session_wait = SessionWait::default();
@@ -64,6 +65,8 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
             .take_if(|task| task.is_finished())
             .and_then(|task| task.now_or_never())
         {
+            node.group
+                .set_state_budget(state_budget(configured_budget, &resources));
             gauge.sample_resources(now, resources);
         }
         gauge.sample(now, sample);
@@ -106,6 +109,16 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>) {
             }));
         }
     }
+}
+
+/// Returns the node's budget for the replicated state, unless one is `configured`.
+fn state_budget(configured: usize, resources: &Resources) -> u64 {
+    if configured > 0 {
+        return configured as u64;
+    }
+    let limit = resources.memory.map(|(_, limit)| limit);
+    let memory = limit.into_iter().chain(resources::physical_memory()).min();
+    memory.map_or(0, flotilla_model::size::budget_for)
 }
 
 fn signs(node: &Sessions, check: &mut HealthCheck, now: Instant) -> Signs {

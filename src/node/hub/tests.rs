@@ -82,7 +82,7 @@ impl World {
             before,
             state: Arc::new(self.state.clone()),
         });
-        self.hub.dispatch_change(&change);
+        self.hub.dispatch_change(WALL.after(60_000), &change);
         change
     }
 

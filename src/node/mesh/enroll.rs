@@ -31,7 +31,7 @@ pub enum Refusal {
     /// The two nodes have different inter-node protocol versions.
     #[error(
         "incompatible builds: the connecting node has mesh version {}, the cluster has {}: run the same \
-         build on all nodes (see Upgrading in docs/operations.md)",
+         build on all nodes (see docs/upgrading.md)",
         version_text(*caller),
         version_text(*cluster)
     )]

@@ -14,9 +14,11 @@ use super::client_ports::ClientPorts;
 use super::starting::LateRoutes;
 use super::{Admission, ClientRuntime, Member, Region, Start, Tasks};
 use crate::api;
-use crate::api::admin::{self, AdminAccess, AdminContext, AdminTls};
+use crate::api::admin::{self, AdminAccess, AdminContext, AdminTls, TokenFile};
 use crate::api::listeners::{Acceptor, turn_udp};
-use crate::bus::Runner;
+use crate::bus::{DurableCatalog, Runner};
+use crate::control::drain::Progress;
+use crate::data_dir::{ADMIN_TOKEN, DataDir};
 use crate::inbox::connection::ConnectionIds;
 use crate::shard::Shards;
 use crate::shard::paths::PathService;
@@ -27,6 +29,8 @@ pub(super) struct Api<'a> {
     pub(super) start: &'a Start,
     pub(super) region: &'a Region,
     pub(super) runner: &'a Runner,
+    pub(super) catalog: &'a DurableCatalog,
+    pub(super) drain: &'a Progress,
     pub(super) admission: &'a Admission,
     pub(super) paths: &'a PathService,
     pub(super) forwarding: &'a api::Forwarding,
@@ -51,6 +55,8 @@ impl Api<'_> {
             node: self.start.id,
             sessions: sessions.clone(),
             runner: self.runner.clone(),
+            catalog: self.catalog.clone(),
+            drain: self.drain.clone(),
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
             forwarding: self.forwarding.clone(),
@@ -127,6 +133,7 @@ impl Api<'_> {
         );
         TurnServer::new(TurnSettings {
             keys: sessions.config.keys.clone(),
+            cipher: sessions.config.cipher.clone(),
             own,
             peers,
             per_participant: config.per_participant(),
@@ -146,7 +153,8 @@ pub(super) fn serve_admin(
 ) -> anyhow::Result<oneshot::Sender<()>> {
     let context = AdminContext {
         backup_regions: start.config.regions.backups.clone(),
-        revokes_on_removal: start.config.services.revoke_tokens_on_removal,
+        revokes_on_removal: start.config.services.revoke_tokens_on_removal
+            || start.config.services.has_token_revocation,
         may_unmute: start.config.cluster.room.enable_remote_unmute,
         node: start.id,
         group: member.group.clone(),
@@ -159,18 +167,20 @@ pub(super) fn serve_admin(
         is_starting: start.is_starting.clone(),
         relay_health: shards.relay_health().clone(),
         cipher: member.cipher.clone(),
-        secrets: member.secrets.clone(),
+        keyring: member.keyring.clone(),
+        keys: start.keys.clone(),
+        drain: member.drain.clone(),
         refused: start.metrics.services.admin_refused.clone(),
         backup_source: crate::backup::Source {
             cluster_name: start.config.cluster.name.clone(),
             region: start.config.region.clone(),
-            sealed_certificate: member.sealed_certificate.clone(),
+            certificate: member.certificate_pem.clone(),
         },
     };
     member
         .admin_routes
         .set(admin::routes_for_peers(context.clone()));
-    let access = admin_access(&start.config)?;
+    let access = start.admin_access.clone();
     let (stop, stopped) = oneshot::channel::<()>();
     tasks.spawn(async move {
         let stopped = async {
@@ -214,6 +224,20 @@ pub(super) fn admin_access(config: &Config) -> anyhow::Result<AdminAccess> {
     };
     Ok(AdminAccess {
         token: config.admin_token.as_ref().map(|token| token.0.clone()),
+        token_file: None,
         tls,
     })
+}
+
+/// Like [`admin_access`], with a generated token where every local user could call the admin `port` otherwise.
+pub(super) fn admin_access_with_token(config: &Config, port: u16) -> anyhow::Result<AdminAccess> {
+    let mut access = admin_access(config)?;
+    if !access.authenticates() && !config.development && !config.demo {
+        let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
+        let token = data.admin_token()?;
+        let path = std::path::absolute(config.data_dir.join(ADMIN_TOKEN))?;
+        access.token_file = Some(TokenFile::new(path, &token, port));
+        access.token = Some(token);
+    }
+    Ok(access)
 }

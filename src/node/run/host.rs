@@ -109,8 +109,8 @@ pub(super) fn temporary_state(config: &Config) -> anyhow::Result<Option<TempDir>
             }
             Err(error) => warn!(
                 path = %config.data_dir.display(), %error,
-                "cannot create the data directory, so this node's state is temporary: a restart loses rooms, \
-                 SIP trunks, ingresses and revocations; set cluster.data_dir to a writable folder"
+                "cannot create the data directory, so this node's state is temporary: a restart loses rooms and \
+                 revocations, and SIP trunks and ingresses need redis; set cluster.data_dir to a writable folder"
             ),
         },
         Persistence::Never => {}

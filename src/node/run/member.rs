@@ -34,8 +34,10 @@ use crate::api::health::STARTING;
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
 use crate::bus::{Bus, Redis};
+use crate::control::drain::Progress;
 use crate::data_dir::DataDir;
 use crate::hub::Hub;
+use crate::keyring::Keyring;
 use crate::mesh::enroll::Enrollment;
 use crate::mesh::proto::discovery_server::DiscoveryServer;
 use crate::mesh::proto::forwarding_server::ForwardingServer;
@@ -70,9 +72,11 @@ pub(super) struct Member {
     pub(super) admin_routes: LateRoutes,
     pub(super) forwarding: Forwarding,
     pub(super) secrets: Secrets,
+    pub(super) keyring: Keyring,
+    pub(super) drain: Progress,
     pub(super) cipher: Cipher,
     pub(super) bus: Bus,
-    pub(super) sealed_certificate: Vec<u8>,
+    pub(super) certificate_pem: String,
     pub(super) certificate: Arc<Certificate>,
     /// The command that tells a new region about the existing regions. Set only if this node
     /// bootstrapped the new region.
@@ -173,7 +177,7 @@ impl Member {
             config_hash: own.config_hash,
             settings: config.cluster.describe(),
             clock_skew_max: config.cluster.clock_skew_max,
-            sealed_certificate: sealed_certificate.clone(),
+            sealed_certificate,
             state: Box::new({
                 let group = group.clone();
                 move || group.state()
@@ -225,6 +229,10 @@ impl Member {
             .map(Ok),
         );
         let certificate = Arc::new(certificate);
+        let drain = Progress::new(hub.clone(), {
+            let forwarding = forwarding.clone();
+            move || forwarding.count()
+        });
         let member = Self {
             group,
             mesh,
@@ -237,8 +245,17 @@ impl Member {
             admin_routes,
             cipher,
             bus,
+            keyring: if config.has_lasting_secret {
+                Keyring::of_cluster(secrets.clone())
+            } else {
+                Keyring {
+                    own: Some(secrets.clone()),
+                    api_keys: start.keys.clone(),
+                }
+            },
+            drain,
             secrets,
-            sealed_certificate,
+            certificate_pem: joined.certificate,
             certificate,
             voting: if config.may_vote {
                 is_seed.then_some(Voting::Preferred)

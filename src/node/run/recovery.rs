@@ -11,15 +11,17 @@ use flotilla_model::command::LoggedCommand;
 use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_raft::{Channels, GroupConfig, Image, PendingRecovery, StartError};
 use flotilla_signal::api::egress::recording;
+use flotilla_signal::token::Keys;
 use flotilla_storage::OpenError;
 
 use super::discovery::resolve_seeds;
 use super::{channels, group_config, offline_address};
-use crate::backup::Backup;
+use crate::backup::{self, Backup, Opened};
 use crate::clock::wall_clock_ms;
 use crate::data_dir::{DataDir, RECOVERY};
+use crate::keyring::Keyring;
 use crate::proposal::new_request;
-use crate::secret::{self, Secrets};
+use crate::secret::Secrets;
 
 /// Age from which a recovery starts only if all former voters answer, in milliseconds. Such a late
 /// start is more likely a reboot than the operator's.
@@ -181,35 +183,47 @@ pub async fn recover(config: &Config) -> anyhow::Result<Recovered> {
 
 /// Makes this node the only voter, with the state of `backup`.
 ///
-/// Without a log in the data directory, only the cluster secret shows whose backup it is.
-/// `accepts_other_secret` omits that check.
+/// A backup in format 5 opens without its secret. Without a log in the data directory, only that secret shows
+/// whose backup it is. `accepts_other_secret` omits that check.
 ///
 /// # Errors
 /// The node runs, the backup is of another cluster or region, or the region has a majority.
 pub async fn restore(
     config: &Config,
-    mut backup: Backup,
+    backup: Backup<'_>,
     accepts_other_secret: bool,
 ) -> anyhow::Result<Recovered> {
-    let source = backup.source.clone();
-    let taken_at_ms = backup.taken_at_ms;
+    let header = &backup.header;
     for (key, found, own) in [
-        ("name", &source.cluster_name, &config.cluster.name),
-        ("region", &source.region, &config.region),
+        ("name", &header.cluster_name, &config.cluster.name),
+        ("region", &header.region, &config.region),
     ] {
         ensure!(
             found == own,
             "the backup has cluster.{key} `{found}`, but this node has `{own}`: use another backup, or correct that key"
         );
     }
+    // Open the backup first, so that a wrong configuration leaves the data directory as it is.
+    let keyring = Keyring {
+        own: if config.has_lasting_secret {
+            Some(Secrets::of(config)?)
+        } else {
+            DataDir::stored_local_secret(&config.data_dir)
+                .as_deref()
+                .map(Secrets::from)
+        },
+        api_keys: Keys::new(config.key_pairs()),
+    };
+    let Opened {
+        mut image,
+        cipher,
+        certificate,
+        lacks_catalog,
+    } = backup.open(&keyring)?;
     let mut node = Offline::open(config).await?;
-    let certificate = (node.secrets).open(secret::CERTIFICATE, &[], &source.sealed_certificate);
-    let has_catalog = backup.open_catalog(&node.secrets);
-    let mut image = backup.image;
     // The node may start without the secret that has opened the backup.
-    let cipher = node.secrets.credentials(None);
-    for change in image.state.reseals(|sealed| cipher.reseal(sealed)) {
-        Arc::make_mut(&mut image.state).reseal(&change);
+    if let Some(cipher) = cipher {
+        backup::reseal(&mut image, &cipher, &node.secrets.credentials(None));
     }
     for command in recording::end_restored(&image.state) {
         let entry = LoggedCommand {
@@ -236,9 +250,9 @@ pub async fn restore(
              add the old one to cluster.previous_secrets. If it is lost, add --accept-other-secret"
         );
     }
-    let mut restored = node.replace(image, taken_at_ms, false).await?;
-    restored.lacks_catalog = !has_catalog;
-    match certificate.and_then(|pem| String::from_utf8(pem).ok()) {
+    let mut restored = node.replace(image, header.taken_at_ms, false).await?;
+    restored.lacks_catalog = lacks_catalog;
+    match certificate {
         Some(pem) => node.data.set_certificate(&pem)?,
         None => restored.lacks_certificate = node.data.certificate()?.is_none(),
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -117,7 +117,11 @@ impl Region {
             async move { Err(halted(&group.stopped().await)) }
         });
         let data_dir = config.data_dir.as_path().into();
-        tasks.spawn(infallible(pressure::watch(sessions.clone(), data_dir)));
+        tasks.spawn(infallible(pressure::watch(
+            sessions.clone(),
+            data_dir,
+            config.limit.max_state_size,
+        )));
         let open = Arc::new(AtomicBool::new(true));
         let region = Self { sessions, open };
         region.watch_nodes(start, member, record, tasks);
@@ -274,10 +278,14 @@ impl Region {
             let asked = viewers.with_rooms(|rooms, now| rooms.drain_viewers(now.instant, count));
             asked + forwarding.drain(count - asked)
         };
+        let mut closer = flotilla_control::drain::Closer::new(id, config.drain_notice);
+        let progress = member.drain.clone();
+        let open = self.open.clone();
         tasks.spawn(infallible(drain::watch(
             plan,
             group(),
             drain_others.clone(),
+            move |state| progress.update(&mut closer, state, !open.load(Ordering::Relaxed)),
             moves,
         )));
         tasks.spawn(infallible(drain::execute(id, group(), hub(), move_queue)));
@@ -368,6 +376,8 @@ async fn observe(
             status.committed.map_or(0, |committed| committed.index),
         );
         set("revision", status.revision.0);
+        set("state_bytes", group.state_bytes() as u64);
+        set("state_budget_bytes", group.state_budget().unwrap_or(0));
         set("snapshot_retries", group.health().retries);
         let before = std::mem::replace(&mut observed, group.state());
         metrics.observe_regions(&observed);
@@ -528,6 +538,7 @@ fn session_config(start: &Start, member: &Member) -> SessionConfig {
         data_blobs: config.data_blobs,
         data_tracks: config.services.data_tracks,
         revoke_tokens_on_removal: config.services.revoke_tokens_on_removal,
+        has_token_revocation: config.services.has_token_revocation,
         audience_after: config.services.audience_after,
         room_presets: config.services.room_presets.clone(),
         ..defaults

@@ -21,7 +21,7 @@ use flotilla_model::State;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Reply};
 use flotilla_model::event::{Event, RoomEvent};
-use flotilla_model::id::{Epoch, NodeId, RequestId};
+use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::{Client, LeaveReason};
 use flotilla_raft::{Change, ReadError};
 use flotilla_signal::media as signal_media;
@@ -239,6 +239,8 @@ impl Task {
                 (a, b) => a.or(b),
             };
             let kind_before = self.session.kind();
+            let wall = UnixMillis(crate::clock::wall_clock_ms());
+            self.session.set_wall_clock(Instant::now(), wall);
             tokio::select! {
                 message = receiver.receive() => match message {
                     Some(message) => self.handle_message(message).await,
@@ -556,7 +558,13 @@ impl Task {
                     self.reply(response.encode_to_vec().into());
                 }
                 Output::Encoded(response) => self.reply(response),
-                Output::Propose { request, command } => self.propose(request, command),
+                Output::Propose {
+                    request,
+                    mut command,
+                } => {
+                    command.fit_format(&self.node.group.state());
+                    self.propose(request, command);
+                }
                 Output::Claim { epoch, replaced } => {
                     self.claim = Some(self.claim(epoch, replaced).await);
                 }

@@ -148,10 +148,17 @@ impl Connection {
     }
 
     pub(super) fn check_time(&mut self, now: Instant, engine: &Engine) -> Result<(), Closed> {
+        let is_authenticated = match &self.protocol {
+            Protocol::Ice(path) => engine.peer_at(*path).is_some(),
+            Protocol::Turn(client) => client.is_authenticated(),
+        };
+        if is_authenticated && let Transport::Tcp { activity, .. } = &self.transport {
+            activity.permit.mark_authenticated();
+        }
         match &self.protocol {
             Protocol::Ice(_) if self.last_active + IDLE_TIMEOUT <= now => Err(Closed::Silent),
-            Protocol::Ice(path) => {
-                let next = self.ownership.next(now, engine.peer_at(*path).is_some());
+            Protocol::Ice(_) => {
+                let next = self.ownership.next(now, is_authenticated);
                 self.ownership = next.ok_or(Closed::UnknownPeer)?;
                 Ok(())
             }

@@ -4,7 +4,7 @@
 //! socket ─► this shard ─► the flow's last owner ─► all other shards ─► a counted discard
 //! ```
 //! The first engine that owns the datagram handles it, and claims its flow. A thread then updates the kernel's
-//! steering, so only a flow's first datagrams take this way. See `docs/adr/2027-01-03-one-udp-port.md`.
+//! steering, so only a flow's first datagrams take this way. See `docs/adr/one-udp-port.md`.
 
 use std::io;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Lets a busy shard collect datagrams before it reads them.
 //!
 //! In small rooms, a packet has few receivers, so the wakeup and the system calls are most of its
-//! cost. One wakeup for several packets shares that cost. See `docs/adr/2026-12-30-colocation.md`.
+//! cost. One wakeup for several packets shares that cost. See `docs/adr/colocation.md`.
 
 use std::time::{Duration, Instant};
 

@@ -18,6 +18,7 @@ use flotilla_media::turn::{TurnError, TurnOutput, TurnPolicy, TurnSession, User}
 use flotilla_model::id::{NodeId, ParticipantSid};
 use flotilla_net::tcp::limiter::{ConnectionLimiter, Permit};
 use flotilla_signal::ice_servers::TurnUser;
+use flotilla_signal::seal::Cipher;
 use flotilla_signal::token::Keys;
 use tokio::sync::watch;
 
@@ -41,6 +42,8 @@ const ABANDONED_QUOTA_FACTOR: usize = 4;
 pub struct TurnSettings {
     /// The API keys, used to verify TURN credentials.
     pub keys: Keys,
+    /// Derives the passwords of sessions without an API key.
+    pub cipher: Cipher,
     /// The node's addresses as clients see them.
     pub own: Vec<IpAddr>,
     /// The media addresses that clients may relay to.
@@ -114,6 +117,8 @@ struct Account {
     /// TCP connection already holds one.
     needs_permit: Option<IpAddr>,
     reservation: Option<Arc<Reservation>>,
+    /// The name and the user that have made the allocation.
+    login: Option<(String, TurnUser)>,
 }
 
 /// The action to take for a client's TURN message.
@@ -163,6 +168,7 @@ impl TurnServer {
                 server: self.clone(),
                 needs_permit: (carrier == Carrier::Udp).then(|| address.ip()),
                 reservation: None,
+                login: None,
             },
             shard: None,
         })
@@ -246,7 +252,13 @@ impl TurnPolicy for Account {
     }
 
     fn user(&self, name: &str) -> Option<User> {
-        let user = TurnUser::named(name, &self.server.settings.keys)?;
+        let TurnSettings { keys, cipher, .. } = &self.server.settings;
+        // The removal of an API key must not end a call that is relayed already.
+        let known = self.login.as_ref().filter(|(own, _)| own == name);
+        let user = match known {
+            Some((_, user)) => user.clone(),
+            None => TurnUser::named(name, keys, cipher)?,
+        };
         Some(User {
             password: user.password,
             has_expired: user.expires_at.0 < wall_clock_ms(),
@@ -255,7 +267,11 @@ impl TurnPolicy for Account {
 
     fn allocate(&mut self, name: &str, is_ipv6: Option<bool>) -> Result<SocketAddr, TurnError> {
         let TurnSettings {
-            keys, own, limiter, ..
+            keys,
+            cipher,
+            own,
+            limiter,
+            ..
         } = &self.server.settings;
         // Prefer IPv4 if the client requests no address family. Fall back to IPv6, because browsers
         // never request it explicitly.
@@ -265,13 +281,18 @@ impl TurnPolicy for Account {
         let ip =
             fitting.min_by_key(|ip| (self.server.shards_at(**ip, None).is_none(), ip.is_ipv6()));
         let ip = *ip.ok_or(TurnError::UnsupportedFamily)?;
-        let user = TurnUser::named(name, keys).ok_or(TurnError::BadCredentials)?;
-        let permit = self
-            .needs_permit
-            .map(|client| limiter.acquire(client).inspect(Permit::mark_active));
-        let reservation = self
-            .server
-            .reserve(user.sid, permit.transpose().map_err(|_| TurnError::Quota)?)?;
+        let user = TurnUser::named(name, keys, cipher).ok_or(TurnError::BadCredentials)?;
+        let permit = self.needs_permit.map(|client| {
+            limiter
+                .acquire(client)
+                .inspect(Permit::mark_active)
+                .inspect(Permit::mark_authenticated)
+        });
+        let reservation = self.server.reserve(
+            user.sid.clone(),
+            permit.transpose().map_err(|_| TurnError::Quota)?,
+        )?;
+        self.login = Some((name.to_owned(), user));
         Ok(SocketAddr::new(
             ip,
             self.reservation.insert(Arc::new(reservation)).port,
@@ -284,6 +305,11 @@ impl TurnPolicy for Account {
 }
 
 impl TurnClient {
+    /// Whether the client has shown valid credentials.
+    pub(super) const fn is_authenticated(&self) -> bool {
+        self.account.login.is_some()
+    }
+
     /// Handles one TURN message. Refused messages are counted in the metrics.
     pub fn handle(&mut self, now: Instant, message: &[u8]) -> TurnStep {
         let output = self.session.handle(now, message, &mut self.account);

@@ -2,7 +2,7 @@
 //! have lost their home too.
 //!
 //! Silence alone moves no client, because the region may only be cut off from this one.
-//! See `docs/adr/2027-01-04-remote-standby.md`.
+//! See `docs/adr/remote-standby.md`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -207,9 +207,10 @@ fn code(rejection: &Rejection) -> Code {
         | Rejection::EntryNotFound(_)
         | Rejection::NodeNotFound => Code::NotFound,
         Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
-        Rejection::RoomFull | Rejection::LimitExceeded(_) | Rejection::AudienceOnly => {
-            Code::ResourceExhausted
-        }
+        Rejection::RoomFull
+        | Rejection::StateFull(_)
+        | Rejection::LimitExceeded(_)
+        | Rejection::AudienceOnly => Code::ResourceExhausted,
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::Unauthenticated,
         _ => Code::Aborted,
     }

@@ -11,6 +11,7 @@ use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Outcome, ParticipantUpdate, Rejection, Reply};
 use flotilla_model::id::{Identity, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::limit;
+use flotilla_model::limit::REVOCATION_LEEWAY_MS;
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::room::Room;
 use livekit_protocol as proto;
@@ -68,6 +69,8 @@ enum ResponseKind {
     Room(RoomWriter),
     DeleteRoom,
     RemoveParticipant,
+    /// The response to a `RemoveParticipant` that succeeds for an absent participant too.
+    Revocation,
     Muted,
     Participant,
     Subscriptions,
@@ -314,17 +317,25 @@ fn get_participant(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, A
 
 /// Handles `RemoveParticipant`, and revokes tokens issued before `revoke_token_ts`.
 ///
-/// Without that field, tokens stay valid unless `room.revoke_tokens_on_removal` is set.
-/// A revocation applies even if the participant is absent and the response is `not_found`.
+/// Without that field, tokens stay valid unless `room.revoke_tokens_on_removal` or `token_revocation.enabled` is
+/// set. A revocation applies even if the participant is absent and the response is `not_found`.
 fn remove_participant(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::RoomParticipantIdentity = request.read()?;
     let room = request.require_admin(&body.room)?;
     let identity = identity(&body.identity)?;
+    let config = request.config;
+    let now = request.now.0 / 1000;
+    let leeway = REVOCATION_LEEWAY_MS / 1000;
+    let is_checked = config.has_token_revocation && body.revoke_token_ts != 0;
+    if is_checked && body.revoke_token_ts.abs_diff(now.cast_signed()) > leeway {
+        let text = "revoke_token_ts must be within 60 seconds of the present";
+        return Err(ApiError::new(Code::InvalidArgument, text));
+    }
     let seconds = match u64::try_from(body.revoke_token_ts) {
-        Ok(0) | Err(_) => request
-            .config
-            .revoke_tokens_on_removal
-            .then_some(request.now.0 / 1000),
+        Ok(0) | Err(_) if config.revoke_tokens_on_removal => Some(now),
+        Ok(0) | Err(_) => config
+            .has_token_revocation
+            .then(|| now.saturating_sub(leeway)),
         // A time in milliseconds would refuse all new tokens. As seconds, it is after the year 5000.
         Ok(millis @ 100_000_000_000..) => Some(millis.min(request.now.0) / 1000),
         Ok(seconds) => Some(seconds),
@@ -337,7 +348,12 @@ fn remove_participant(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call
         revoke_before: seconds.map(|seconds| UnixMillis(seconds.saturating_mul(1000))),
         epoch: None,
     };
-    Ok(request.propose(leave, ResponseKind::RemoveParticipant))
+    let kind = if is_checked {
+        ResponseKind::Revocation
+    } else {
+        ResponseKind::RemoveParticipant
+    };
+    Ok(request.propose(leave, kind))
 }
 
 fn mute_published_track(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
@@ -375,6 +391,7 @@ fn update_participant(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call
             attributes: body.attributes.into_iter().collect(),
             permission: body.permission.as_ref().map(convert::permission),
             is_from_api: Some(true),
+            attribute_bytes_max: Some(limits.attribute_bytes_max()),
         },
     };
     Ok(request.propose(command, ResponseKind::Participant))
@@ -460,6 +477,14 @@ impl Responder {
                 .format
                 .write(&proto::MuteRoomTrackResponse { track: None }));
         }
+        if self.kind == ResponseKind::Revocation
+            && let Ok(_)
+            | Err(CommitError::Rejected(
+                Rejection::RoomNotFound | Rejection::ParticipantNotFound,
+            )) = result
+        {
+            return Ok(self.format.write(&proto::RemoveParticipantResponse {}));
+        }
         let of_participant = matches!(
             self.kind,
             ResponseKind::RemoveParticipant | ResponseKind::Participant
@@ -467,6 +492,11 @@ impl Responder {
         let reply = result.map_err(|error| match error {
             CommitError::Rejected(Rejection::RoomNotFound) if of_participant => {
                 ApiError::rejected(&Rejection::ParticipantNotFound)
+            }
+            CommitError::Rejected(Rejection::LimitExceeded(text))
+                if self.kind == ResponseKind::Participant =>
+            {
+                ApiError::new(Code::InvalidArgument, text)
             }
             // The caller's token is valid, so `unauthenticated` would mislead.
             CommitError::Rejected(Rejection::NotPermitted(text))
@@ -481,7 +511,7 @@ impl Responder {
             (ResponseKind::Room(writer), Outcome::Room(room)) => format.write(&writer.room(room)),
             (ResponseKind::Transfer(..), _) => format.write(&proto::MoveParticipantResponse {}),
             (ResponseKind::DeleteRoom, _) => format.write(&proto::DeleteRoomResponse {}),
-            (ResponseKind::RemoveParticipant, _) => {
+            (ResponseKind::RemoveParticipant | ResponseKind::Revocation, _) => {
                 format.write(&proto::RemoveParticipantResponse {})
             }
             (ResponseKind::Subscriptions, _) => {

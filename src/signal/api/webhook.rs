@@ -45,8 +45,6 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
                 }
                 _ => event.egress_info = Message::decode(&operation.info[..]).ok(),
             }
-            // A newer worker may use enum values for which the generated serde code fails.
-            return json::write_compact(&event);
         }
         Notice::RoomDeleted => event.set_room_end_reason(proto::RoomEndReason::RoomEndApiDelete),
         Notice::RoomExpired => event.set_room_end_reason(proto::RoomEndReason::RoomEndIdleTimeout),
@@ -72,7 +70,7 @@ pub fn body(queued: &QueuedEvent, config: &SessionConfig) -> Option<Vec<u8>> {
             ))
         }
     }
-    serde_json::to_vec(&event).ok()
+    json::write_compact(&event)
 }
 
 /// Returns the fields `event` and `id` of an event's body, or `None` if the event is malformed.

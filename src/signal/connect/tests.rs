@@ -131,32 +131,70 @@ fn rtc_endpoint_reads_join_parameters_from_the_query_string() {
 }
 
 #[test]
-fn publish_query_parameter_is_appended_to_the_participant_identity() {
-    let open = |claims: &Claims, query: &str| {
-        let token = token::create(claims.clone(), "devkey", "secret").expect("signed");
-        let query = format!("access_token={token}&{query}");
+fn publish_query_parameter_is_refused() {
+    let open = |query: &str| {
+        let query = format!("access_token={}&{query}", token());
         connect(Endpoint::V0, &query, None, &config(), WALL)
     };
-    let camera = open(&claims("alice"), "publish=camera").expect("accepted");
-    assert_eq!(camera.claims.identity(), "alice#camera");
-    assert_eq!(camera.claims.owner, Some("alice".into()));
-    let permission = camera.claims.permission();
-    assert!(permission.can_publish && !permission.can_subscribe);
-    let renewed = open(&camera.claims, "publish=camera").expect("accepted");
-    assert_eq!(renewed.claims.identity(), "alice#camera");
-    assert_eq!(renewed.claims.owner, Some("alice".into()));
-    let without_name = open(&camera.claims, "").expect("accepted");
-    assert_eq!(without_name.claims.owner, Some("alice".into()));
-    let renamed = open(&camera.claims, "publish=other").expect_err("refused");
-    assert_eq!(renamed.status, 401);
-    let plain = open(&claims("alice"), "publish=").expect("accepted");
-    assert_eq!(plain.claims.identity(), "alice");
-    assert_eq!(plain.claims.owner, None);
+    assert_eq!(open("publish=camera").expect_err("refused").status, 400);
+    assert_eq!(
+        open("publish=").expect("accepted").claims.identity(),
+        "alice"
+    );
+}
 
-    let mut listener = claims("alice");
-    listener.video.get_or_insert_default().can_publish = Some(false);
-    let refused = open(&listener, "publish=camera").expect_err("refused");
-    assert_eq!(refused.status, 401);
+#[test]
+fn token_of_a_removed_key_resumes_its_own_session_and_nothing_else() {
+    let config = config();
+    let sealed = |sid: &str| {
+        token::create_for_session(&claims("alice"), &sid.into(), &config.keys, &config.cipher)
+            .expect("signed")
+    };
+    let open = |token: &str, query: &str, at| {
+        connect(
+            Endpoint::V0,
+            &format!("access_token={token}&{query}"),
+            None,
+            &config,
+            at,
+        )
+    };
+    let status = |token: &str, query: &str| {
+        open(token, query, WALL).map_or_else(|error| error.status, |_| 101)
+    };
+    let before = sealed("PA_1");
+    assert_eq!(status(&before, ""), 101);
+
+    for pair in [("other", "secret"), ("devkey", "another secret")] {
+        config.keys.replace(vec![(pair.0.into(), pair.1.into())]);
+        // A refresh after the removal must not borrow the remaining key.
+        for refreshed in [before.clone(), sealed("PA_1")] {
+            assert_eq!(status(&refreshed, ""), 401);
+            assert_eq!(status(&refreshed, "reconnect=1&sid=PA_2"), 401);
+            assert_eq!(status(&refreshed, "reconnect=1&sid=PA_1"), 101);
+            assert!(token::verify(&refreshed, &config.keys, WALL).is_err());
+            let unnamed = open(&refreshed, "reconnect=1", WALL).expect("accepted");
+            assert_eq!(
+                unnamed.parameters.reconnect.and_then(|resume| resume.sid),
+                Some("PA_1".into())
+            );
+            assert!(config.keys.secret_of(&unnamed.claims).is_none());
+            assert!(open(&refreshed, "reconnect=1&sid=PA_1", WALL.after(7_200_000)).is_err());
+        }
+        assert_eq!(status(&token(), "reconnect=1&sid=PA_1"), 401);
+    }
+
+    let unsigned = sealed("PA_1");
+    let others = token::create(claims("bob"), "devkey", "secret").expect("signed");
+    let mut parts: Vec<_> = before.split('.').collect();
+    parts[1] = others.split('.').nth(1).expect("has a payload");
+    assert_eq!(status(&parts.join("."), "reconnect=1&sid=PA_1"), 401);
+    // During a rotation, another node may still have the key.
+    config
+        .keys
+        .replace(vec![("devkey".into(), "secret".into())]);
+    assert_eq!(status(&unsigned, "reconnect=1&sid=PA_1"), 101);
+    assert_eq!(status(&format!("{before}x"), "reconnect=1&sid=PA_1"), 401);
 }
 
 #[test]

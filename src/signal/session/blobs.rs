@@ -45,6 +45,12 @@ fn check(
     if !core.config.data_blobs {
         return Err((Reason::NotAllowed, "data blobs are not enabled"));
     }
+    if !core.claims.permission().can_update_metadata {
+        return Err((
+            Reason::NotAllowed,
+            "a data blob needs the permission canUpdateOwnMetadata",
+        ));
+    }
     let invalid = |text| Err((Reason::InvalidRequest, text));
     let Some(proto::DataBlob {
         key: Some(key),
@@ -157,7 +163,8 @@ impl BlobReads {
 impl Get {
     fn respond(self, core: &mut Core, state: &State) {
         let room = state.rooms.get(&core.room);
-        let Some(owner) = room.and_then(|room| room.participants.get(&self.owner)) else {
+        let owner = room.and_then(|room| room.participants.get(&self.owner));
+        let Some(owner) = owner.filter(|one| !one.permission.hidden || one.sid == core.sid) else {
             return core.respond(self.id, Reason::NotFound, "participant not found", None);
         };
         let Some(contents) = owner.data_blobs.get(&self.key.encode_to_vec()) else {

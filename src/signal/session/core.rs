@@ -68,8 +68,8 @@ pub(super) struct Core {
     outputs: VecDeque<Output>,
     /// Time of the input that is being handled.
     pub(super) now: Instant,
-    started: Instant,
-    started_wall: UnixMillis,
+    /// The last reading of the wall clock, and its instant.
+    pub(super) clock: (Instant, UnixMillis),
 }
 
 /// How the session's lifecycle phase changes after an input.
@@ -120,16 +120,16 @@ impl Core {
             discards: Discards::default(),
             outputs: VecDeque::new(),
             now: started,
-            started,
-            started_wall,
+            clock: (started, started_wall),
         }
     }
 
     /// Converts the monotonic time `now` to wall clock time.
     pub(super) fn wall(&self, now: Instant) -> UnixMillis {
-        let elapsed = now.saturating_duration_since(self.started).as_millis();
+        let (read_at, reading) = self.clock;
+        let elapsed = now.saturating_duration_since(read_at).as_millis();
         let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);
-        UnixMillis(self.started_wall.0.saturating_add(elapsed))
+        reading.after(elapsed)
     }
 
     pub(super) fn poll(&mut self) -> Option<Output> {
@@ -296,7 +296,9 @@ impl Core {
         use flotilla_model::command::Rejection;
         let reason = match error {
             CommitError::Rejected(Rejection::NotPermitted(_)) => Reason::NotAllowed,
-            CommitError::Rejected(Rejection::LimitExceeded(_)) => Reason::LimitExceeded,
+            CommitError::Rejected(Rejection::LimitExceeded(_) | Rejection::StateFull(_)) => {
+                Reason::LimitExceeded
+            }
             CommitError::Rejected(Rejection::TrackNotFound | Rejection::ParticipantNotFound) => {
                 Reason::NotFound
             }

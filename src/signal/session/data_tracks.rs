@@ -25,7 +25,7 @@ use super::proposals::Purpose;
 use crate::convert::data_track_info;
 use crate::data::{DataOut, TRACK_HANDLE};
 use crate::media::Channel;
-use crate::roster::View;
+use crate::roster::{BATCH_ABOVE, View};
 
 /// Maximum length of a data track's name, as in LiveKit.
 const NAME_BYTES_MAX: usize = 256;
@@ -37,6 +37,23 @@ pub(super) struct DataTracks {
     handles: BTreeMap<u16, TrackSid>,
     /// Tracks whose automatic subscription is proposed but not yet applied.
     pending_subscriptions: BTreeSet<TrackSid>,
+    /// Whether each published track has subscribers.
+    demand: BTreeMap<TrackSid, bool>,
+}
+
+/// A `SignalResponse` with LiveKit 1.14's `DataTrackDemandUpdate`, which `livekit-protocol` lacks.
+#[derive(prost::Message)]
+struct DemandResponse {
+    #[prost(message, required, tag = "32")]
+    update: DemandUpdate,
+}
+
+#[derive(prost::Message)]
+struct DemandUpdate {
+    #[prost(uint32, tag = "1")]
+    pub_handle: u32,
+    #[prost(bool, tag = "2")]
+    has_subscribers: bool,
 }
 
 impl DataTracks {
@@ -45,6 +62,7 @@ impl DataTracks {
             published: me.data_tracks.clone(),
             handles: BTreeMap::new(),
             pending_subscriptions: BTreeSet::new(),
+            demand: BTreeMap::new(),
         }
     }
 }
@@ -198,6 +216,7 @@ impl Live {
             .published
             .retain(|_, track| known.contains(track.sid.as_str()));
         self.data_tracks.handles.clear();
+        self.data_tracks.demand.clear();
         if let Some(mut requested) = state.data_subscription.clone() {
             let known = &self.me.data_subscriptions;
             requested.updates.retain(|one| {
@@ -239,6 +258,7 @@ impl Live {
                 ));
             }
         }
+        self.send_data_track_demand(core);
         if me.wants_all_data {
             // A viewer must ask for each data track from outside the stage.
             let is_on_stage = |identity| {
@@ -286,6 +306,36 @@ impl Live {
             core.reply(Message::DataTrackSubscriberHandles(
                 proto::DataTrackSubscriberHandles { sub_handles },
             ));
+        }
+    }
+
+    /// Tells the publisher which of its data tracks it may pause.
+    fn send_data_track_demand(&mut self, core: &mut Core) {
+        // In these cases the session does not see each subscription, and a wrong pause would lose frames.
+        let is_unknown = self.room.participants.len() > BATCH_ABOVE
+            || !self.room.audience_nodes().is_empty()
+            || !self.me.forwards.is_empty();
+        let sent = std::mem::take(&mut self.data_tracks.demand);
+        for (handle, track) in &self.me.data_tracks {
+            let has_subscribers = is_unknown
+                || self.room.participants.values().any(|one| {
+                    // An automatic subscription is about to follow.
+                    let known = one.data_subscriptions.get(&track.sid);
+                    one.sid != self.me.sid
+                        && known.map_or(one.wants_all_data, |known| known.handle.is_some())
+                });
+            if sent.get(&track.sid) != Some(&has_subscribers) {
+                let update = DemandUpdate {
+                    pub_handle: (*handle).into(),
+                    has_subscribers,
+                };
+                core.output(Output::Encoded(
+                    DemandResponse { update }.encode_to_vec().into(),
+                ));
+            }
+            self.data_tracks
+                .demand
+                .insert(track.sid.clone(), has_subscribers);
         }
     }
 

@@ -2,7 +2,18 @@
 //!
 //! The media engine reports on the network path. This module chooses a protocol and commits it
 //! through Raft. The client changes its path when it resumes or joins again.
-//! See `docs/adr/2026-12-29-transport-fallback.md`.
+//! See `docs/adr/tcp-and-turn.md`.
+//!
+//! These events move a client to the next protocol that the node offers. The Go SDK skips TCP.
+//!
+//! - Checks arrive, but DTLS does not complete in 10 s, or in 4 s on the JavaScript SDK's first
+//!   path.
+//! - No check arrives for 8 s after a fallback. After the last protocol, all candidates return.
+//! - ICE fails within 90 s of the join or the previous failure, while signalling works.
+//! - The client reports 25 % loss for 20 s, with `rtc.allow_udp_unstable_fallback`.
+//! - The SDK simulates `force-tcp` or `force-tls`.
+//!
+//! The failure of the participant's own node causes no fallback, but that of its TURN node can.
 
 use std::time::{Duration, Instant};
 
@@ -85,7 +96,11 @@ impl Fallback {
     /// Returns the ICE servers that the client may use, with fresh TURN credentials.
     pub(super) fn ice_servers(&self, core: &Core) -> Vec<proto::IceServer> {
         let servers = core.config.ice_servers.iter().filter_map(|server| {
-            let mut server = server.offer(&core.config.keys, &core.sid, core.wall(core.now))?;
+            let mut server = server.offer(
+                (&core.config.keys, &core.config.cipher),
+                (&core.claims, &core.sid),
+                core.wall(core.now),
+            )?;
             server
                 .urls
                 .retain(|url| self.assigned != Tls || is_turn_tls(url));

@@ -247,7 +247,7 @@ pub(super) fn join_of(
         client: connect::client(parameters),
         home,
         setup: None,
-        owner: claims.owner.as_deref().map(Into::into),
+        owner: None,
         audience_after: None,
     }
 }

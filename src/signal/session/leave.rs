@@ -218,9 +218,7 @@ impl Live {
     /// does a full reconnect, because the new room may be on another shard. SDKs then republish
     /// their tracks.
     pub(super) fn handle_room_move(&self, core: &mut Core) -> Flow {
-        let Some(((name, sid), (key, secret))) =
-            self.me.moves_to.as_deref().zip(core.config.keys.first())
-        else {
+        let Some((name, sid)) = self.me.moves_to.as_deref() else {
             return Flow::Stay;
         };
         let Claims { nbf, iat, exp, .. } =
@@ -241,7 +239,10 @@ impl Live {
         let video = claims.video.get_or_insert_default();
         video.room = name.to_string();
         video.room_admin = false;
-        let token = token::create(claims, &key, &secret).unwrap_or_default();
+        // If the key of the join is gone, the client leaves this room and cannot enter the other.
+        let token =
+            token::create_for_session(&claims, &core.sid, &core.config.keys, &core.config.cipher)
+                .unwrap_or_default();
         // Also send `RefreshToken`, because SDKs built on LiveKit's Rust SDK ignore the token in
         // `RoomMoved` when they reconnect.
         core.reply(Message::RefreshToken(token.clone()));

@@ -111,7 +111,7 @@ pub(super) struct Live {
 impl Live {
     pub(super) fn new(core: &Core, now: Instant, room: Arc<Room>, me: Arc<Participant>) -> Self {
         Self {
-            sent: LastSent::new(now, room.participants.counts().seats + core.viewers),
+            sent: LastSent::new(now, room.participants.counts().visible + core.viewers),
             published: Published::default(),
             subscribed: Subscribed::new(me.client.adaptive_stream),
             stream_states: StreamStates::default(),

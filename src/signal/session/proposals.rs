@@ -204,7 +204,13 @@ impl Proposals {
         };
         let mut attributes = update.attributes.clone();
         attributes.extend(new.attributes.clone());
-        if limit::check_attributes(&attributes).is_err() {
+        let bytes = limit::attribute_bytes(&attributes).into_iter();
+        // One request that is too large must not fail the others.
+        if bytes
+            .zip(new.attribute_bytes_max.into_iter().flatten())
+            .any(|(bytes, max)| bytes > max)
+            || limit::check_attributes(&attributes).is_err()
+        {
             return false;
         }
         update.attributes = attributes;

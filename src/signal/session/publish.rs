@@ -342,7 +342,7 @@ impl Live {
             return Err((Reason::LimitExceeded, "too many tracks"));
         }
         let refusal = core.config.recording.track_refusal(
-            (&self.room, &self.me),
+            &self.room,
             self.published.tracks.len(),
             request.encryption != proto::encryption::Type::None as i32,
         );

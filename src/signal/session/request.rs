@@ -94,6 +94,7 @@ impl Live {
             attributes: request.attributes.clone().into_iter().collect(),
             permission: None,
             is_from_api: None,
+            attribute_bytes_max: Some(core.config.limits.attribute_bytes_max()),
         };
         let command = Command::UpdateParticipant {
             room: core.room.clone(),

@@ -1,7 +1,7 @@
 //! The part of a session that serves a WHIP or WHEP client, which has no signal connection.
 //!
 //! Such a client gets one SDP answer. Afterwards it can only restart ICE (RFC 9725 §4.3), so its
-//! sections are fixed and only a standby candidate can move it. See `docs/adr/2026-12-30-whip.md`.
+//! sections are fixed and only a standby candidate can move it. See `docs/adr/whip.md`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,6 +3,11 @@
 //! A node keeps one [`Senders`] per room with an audience. A viewer's home reports its changes and its
 //! departure, and the log does so for a logged sender. Once a second, the node passes these
 //! [`Changes`] to all sessions. Each forwards those of the senders that it has introduced.
+//!
+//! Changes of senders may use half as many bytes as the chat, and further ones arrive later. A
+//! sender on a lost node stays listed for 45 s, in which it may resume. A resuming client gets the
+//! last 200 departures. After a resume on another node, it gets a sender's changes only from that
+//! sender's next message on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

@@ -385,7 +385,7 @@ impl Live {
     }
 
     /// Returns a time since which the client has certainly been allowed to see a video track. `None`
-    /// means that no permission has changed, so the key frame cache needs no bound.
+    /// means that the key frame cache needs no bound.
     fn permitted_since(
         &self,
         core: &Core,
@@ -396,7 +396,14 @@ impl Live {
             return None;
         }
         let logged = self.me.access_changed_at.max(publisher.access_changed_at);
-        let changed_at = logged.map(|at| at.0).max(core.claims.permitted_at_ms)?;
+        // A token without an issue time may be as new as the join.
+        let issued_at = Some(core.claims.issued_at()).filter(|at| at.0 > 0);
+        let is_public = core.config.ingress.whip_instant_picture && !publisher.has_signalling();
+        let admitted_at = (!is_public).then(|| issued_at.unwrap_or(self.me.joined_at));
+        let changed_at = logged
+            .max(admitted_at)
+            .map(|at| at.0)
+            .max(core.claims.permitted_at_ms)?;
         let age = core.wall(core.now).0.saturating_sub(changed_at);
         core.now
             .checked_sub(Duration::from_millis(age.saturating_sub(CLOCK_SKEW_MS)))

@@ -172,7 +172,7 @@ impl Live {
         if is_own && room.version > self.room.version && !self.is_replaced_in(room) {
             self.adopt(core, room);
         }
-        let count = self.room.participants.counts().seats + core.viewers;
+        let count = self.room.participants.counts().visible + core.viewers;
         // The node already limits how often it reports a new count.
         if count != self.sent.count {
             self.send_room_update(core, core.now);
@@ -482,9 +482,10 @@ impl Live {
     /// Sends a new token, so that the client can still reconnect after its original token expires.
     pub(super) fn refresh_token(&mut self, core: &mut Core, now: Instant) {
         self.refresh_at = now + core.config.refresh_interval;
-        let Some((key, secret)) = core.config.keys.first() else {
+        // A standby starts its session without a token.
+        if core.claims.iss.is_empty() {
             return;
-        };
+        }
         let seconds = core.wall(now).0 / 1000;
         let mut claims = core.claims.clone();
         let exp = seconds.saturating_add(core.config.refresh_lifetime.as_secs());
@@ -496,7 +497,8 @@ impl Live {
         }
         claims.rejoins = Some(self.me.presence.rejoins);
         claims.viewer = self.viewer_claim(core);
-        match token::create(claims, &key, &secret) {
+        match token::create_for_session(&claims, &core.sid, &core.config.keys, &core.config.cipher)
+        {
             Ok(token) => core.reply(Message::RefreshToken(token)),
             Err(error) => tracing::error!(%error, "cannot refresh the client's token"),
         }

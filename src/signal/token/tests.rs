@@ -53,6 +53,7 @@ fn token_is_verified_with_its_issuers_key() {
         read,
         Claims {
             iss: "devkey".into(),
+            signer: Fingerprint::of("devkey", "secret"),
             ..claims()
         }
     );

@@ -21,7 +21,12 @@ struct AnyUser;
 
 impl TurnPolicy for AnyUser {
     fn user(&self, name: &str) -> Option<User> {
-        let has_expired = TurnUser::named(name, &super::keys()).is_some();
+        let has_expired = TurnUser::named(
+            name,
+            &super::keys(),
+            &flotilla_signal::seal::Cipher::new([0; 32], []),
+        )
+        .is_some();
         Some(User {
             password: "right".to_owned(),
             has_expired,

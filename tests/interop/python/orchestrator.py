@@ -12,7 +12,7 @@ NODES_MIN, NODES_MAX = 3, 7
 HOSTS = 10
 # The chart's `terminationGracePeriodSeconds`.
 GRACE_SECONDS = 45
-# An SDK joins again if it loses its node within five seconds of a resume (docs/takeover.md).
+# An SDK joins again if it loses its node within five seconds of a resume (docs/internals/takeover.md).
 # A stopping node waits for that by itself. A kill must keep this distance from the previous exit.
 KILL_DISTANCE_SECONDS = 7
 

@@ -81,8 +81,7 @@ def test_bursts_of_attribute_updates_are_applied(cluster, room):
         async with aiohttp.ClientSession(cluster.url(1)) as http, server_api(cluster.url(2)) as server:
             socket = await http.ws_connect(f"/rtc?protocol=16&access_token={token(room, 'anna', can_update_own_metadata=True)}")
             await response(socket, "join")
-            # The size limit applies to each request, so the three keys may exceed it together.
-            updates = [{f"key{n % 3}": f"{n:03}" * 10_000} for n in range(20)]
+            updates = [{f"key{n % 3}": f"{n:03}" * 7_000} for n in range(20)]
             for number, attributes in enumerate(updates, 1):
                 request = signal.SignalRequest(update_metadata={"request_id": number, "attributes": attributes})
                 await socket.send_bytes(request.SerializeToString())

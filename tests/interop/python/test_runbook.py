@@ -191,27 +191,31 @@ def test_bad_backups_are_refused(machines):
     machines.run("n1", "cd /var/tmp; cp whole changed; printf '\\0' | dd of=changed bs=1 seek=30 conv=notrunc")
     assert_refused(machines, "n1", "cluster backup /var/tmp/whole", "exists")
     machines.run("n1", "systemctl stop flotilla")
-    # This cluster has the same name, but another id.
+    # These clusters have the same name, but other ids. The second has the same secret too.
     machines.run("n1", """
-        { flotilla generate-keys; echo '  data_dir: other'; } >other.yaml
-        flotilla --config other.yaml >other.log 2>&1 &
-        until flotilla cluster backup other.backup --config other.yaml; do sleep 0.1; done
-        kill $!; wait
-        install -m 644 other.backup /var/tmp/foreign
+        flotilla generate-keys >stranger.yaml
+        sed 's|secret: .*|secret_file: /etc/flotilla/cluster.secret|' stranger.yaml >foreign.yaml
+        for name in stranger foreign; do
+            echo "  data_dir: $name" >>$name.yaml
+            flotilla --config $name.yaml >$name.log 2>&1 &
+            until flotilla cluster backup $name.backup --config $name.yaml; do sleep 0.1; done
+            kill $!; wait
+            install -m 644 $name.backup /var/tmp/$name
+        done
     """)
 
     for file, message in [
         ("/etc/flotilla/flotilla.yaml", "not a backup"),
         ("/var/tmp/short", "damaged or incomplete"),
         ("/var/tmp/changed", "damaged or incomplete"),
+        ("/var/tmp/stranger", "another configuration, and needs"),
+        ("/var/tmp/stranger --accept-other-secret", "another configuration, and needs"),
         ("/var/tmp/foreign", "of another cluster"),
         ("/var/tmp/whole", "leads a majority"),
     ]:
         assert_refused(machines, "n1", f"cluster restore {file}", message)
-    into_empty = "cluster restore /var/tmp/foreign --data-dir /var/tmp/empty"
-    assert_refused(machines, "n1", into_empty, "may be of another cluster")
-    # The flag omits only the comparison of secrets. The running nodes still object.
-    assert_refused(machines, "n1", f"{into_empty} --accept-other-secret", "is in cluster")
+    # An empty directory has no id to compare, but the running nodes object.
+    assert_refused(machines, "n1", "cluster restore /var/tmp/foreign --data-dir /var/tmp/empty", "is in cluster")
 
     machines.run("n1", "systemctl start flotilla")
 

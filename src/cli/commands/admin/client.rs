@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use flotilla_node::api::admin::proto::admin_client::AdminClient;
-use flotilla_node::api::admin::{Starting, proto};
+use flotilla_node::api::admin::{Starting, TokenFile, proto};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -116,29 +117,51 @@ impl StatusView {
 pub(super) struct Client {
     service: AdminClient<Channel>,
     address: String,
+    /// The value of `authorization`.
     token: Option<MetadataValue<Ascii>>,
-    tls: TlsFiles,
+    is_encrypted: bool,
     consistency: proto::Consistency,
 }
 
 impl Client {
-    /// Creates a client that connects lazily.
-    pub(super) fn new(
+    /// Creates a client. Without a `token`, it takes the one that the node has generated, if this user can read it.
+    pub(super) async fn new(
         address: &str,
         token: Option<&str>,
         tls: &TlsFiles,
         consistency: proto::Consistency,
     ) -> anyhow::Result<Self> {
+        let endpoint = endpoint(address, tls)?;
+        let channel = endpoint.connect_lazy();
+        let mut service = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let token = match (token, endpoint.uri().port_u16()) {
+            (None, Some(port)) => generated_token(&mut service, port).await,
+            (token, _) => token.map(str::to_owned),
+        };
         let token = token.map(|token| format!("Bearer {token}").parse());
         Ok(Self {
-            service: connect(address, tls)?,
+            service,
             address: address.to_owned(),
             token: token
                 .transpose()
                 .context("--token contains invalid characters")?,
-            tls: tls.clone(),
+            is_encrypted: endpoint.uri().scheme_str() == Some("https"),
             consistency,
         })
+    }
+
+    /// Returns the console's URL. Its fragment signs in, and a browser sends that to no server.
+    pub(super) fn console_link(&self) -> String {
+        let scheme = if self.is_encrypted { "https" } else { "http" };
+        let value = self.token.as_ref().and_then(|value| value.to_str().ok());
+        let fragment = value
+            .and_then(|value| value.strip_prefix("Bearer "))
+            .map(|token| format!("#token={}", utf8_percent_encode(token, NON_ALPHANUMERIC)));
+        format!(
+            "{scheme}://{}/{}",
+            authority(&self.address),
+            fragment.unwrap_or_default()
+        )
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
@@ -177,6 +200,12 @@ impl Client {
                  that the address matches its `admin.bind`",
                 root_cause(status)
             ),
+            Code::Unauthenticated if let Some(file) = TokenFile::named_by(status) => anyhow!(
+                "{}. The node's token is in {:?} on its machine: run this command as a user who can read that file, \
+                 such as root, or give the token with --token or FLOTILLA_ADMIN_TOKEN",
+                status.message(),
+                file.path()
+            ),
             Code::Unauthenticated => anyhow!(
                 "{}; give it with --token or FLOTILLA_ADMIN_TOKEN",
                 status.message()
@@ -198,9 +227,8 @@ impl Client {
         let response = self.service.list_nodes(request).await;
         let nodes = self.unpack(response)?.nodes;
         if let Some(group) = status.groups.first_mut()
-            && group.leader.is_some()
+            && let Some(leader) = group.leader
             && group.role() != proto::GroupRole::Leader
-            && let Some(leader) = nodes.iter().find(|node| Some(node.id) == group.leader)
             && let Some(members) = self.members_by_leader(leader).await
         {
             group.members = members;
@@ -208,19 +236,15 @@ impl Client {
         Ok(StatusView { status, nodes })
     }
 
-    /// Fetches replication progress, which only the leader tracks. Returns `None` if the leader's
-    /// admin port is unreachable.
-    async fn members_by_leader(&self, leader: &proto::Node) -> Option<Vec<proto::Member>> {
-        let scheme = if self.address.starts_with("https://") {
-            "https://"
-        } else {
-            ""
-        };
-        let address = format!("{scheme}{}", leader.admin_address);
-        let mut service = connect(&address, &self.tls).ok()?;
+    /// Fetches replication progress, which only the leader tracks. The queried node passes the call on. Returns
+    /// `None` if the leader does not answer.
+    async fn members_by_leader(&mut self, leader: u64) -> Option<Vec<proto::Member>> {
         let mut request = self.request(proto::GetStatusRequest {});
+        request
+            .metadata_mut()
+            .insert("flotilla-node", leader.into());
         request.set_timeout(LEADER_TIMEOUT);
-        let asked = tokio::time::timeout(LEADER_TIMEOUT, service.get_status(request));
+        let asked = tokio::time::timeout(LEADER_TIMEOUT, self.service.get_status(request));
         let status = asked.await.ok()?.ok()?.into_inner();
         let group = status.groups.into_iter().next()?;
         (group.role() == proto::GroupRole::Leader).then_some(group.members)
@@ -231,6 +255,12 @@ impl Client {
             consistency: self.consistency.into(),
         });
         let response = self.service.list_nodes(request).await;
+        self.unpack(response)
+    }
+
+    pub(super) async fn report(&mut self) -> anyhow::Result<proto::GetNodeReportResponse> {
+        let request = self.unary(proto::GetNodeReportRequest {});
+        let response = self.service.get_node_report(request).await;
         self.unpack(response)
     }
 
@@ -538,11 +568,25 @@ impl Client {
     }
 }
 
-fn connect(address: &str, tls: &TlsFiles) -> anyhow::Result<AdminClient<Channel>> {
-    let encrypted = address.starts_with("https://") || tls.is_given();
-    let authority = address
+/// Asks the node where its generated token is, and reads it. Any other answer leaves the error to the next call.
+async fn generated_token(service: &mut AdminClient<Channel>, port: u16) -> Option<String> {
+    let asked = service.get_node_report(proto::GetNodeReportRequest {});
+    let refusal = tokio::time::timeout(CONNECT_TIMEOUT, asked)
+        .await
+        .ok()?
+        .err()?;
+    TokenFile::named_by(&refusal)?.read(port)
+}
+
+fn authority(address: &str) -> &str {
+    address
         .trim_start_matches("https://")
-        .trim_start_matches("http://");
+        .trim_start_matches("http://")
+}
+
+fn endpoint(address: &str, tls: &TlsFiles) -> anyhow::Result<Endpoint> {
+    let encrypted = address.starts_with("https://") || tls.is_given();
+    let authority = authority(address);
     let scheme = if encrypted { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{authority}"));
     let mut endpoint = endpoint
@@ -553,8 +597,7 @@ fn connect(address: &str, tls: &TlsFiles) -> anyhow::Result<AdminClient<Channel>
     if encrypted {
         endpoint = endpoint.tls_config(tls.config()?)?;
     }
-    let service = AdminClient::new(endpoint.connect_lazy());
-    Ok(service.max_decoding_message_size(RESPONSE_BYTES_MAX))
+    Ok(endpoint)
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the field is optional")]

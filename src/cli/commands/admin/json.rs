@@ -36,6 +36,8 @@ pub(super) fn status(view: &StatusView) -> Value {
                 "lag": member.lag,
                 "silent_ms": member.silent_ms,
                 "state": node.map(|node| name(node.state().as_str_name(), "NODE_STATE_")),
+                "drained": node.is_some_and(|node| node.drained),
+                "drain_waits_for": node.map_or(&[][..], |node| &node.drain_waits_for),
                 "pressure": node.map(pressure),
                 "version": node.map(|node| node.version.clone()),
             })

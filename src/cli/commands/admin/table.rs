@@ -142,13 +142,36 @@ pub(super) fn status(view: &StatusView) -> String {
                     None if leads => String::new(),
                     silent => or_unknown(silent.map(|ms| format!("{ms} ms ago"))),
                 },
-                or_unknown(node.map(|node| name(node.state().as_str_name(), "NODE_STATE_"))),
+                or_unknown(node.map(node_state)),
                 node.map(pressure).unwrap_or_default(),
                 or_unknown(node.map(|node| node.version.clone())),
             ],
         );
     }
-    text + &print(&table, "The node is in no cluster yet.")
+    text + &print(&table, "The node is in no cluster yet.") + &drains(&view.nodes)
+}
+
+fn node_state(node: &proto::Node) -> String {
+    if node.drained {
+        return "drained".to_owned();
+    }
+    name(node.state().as_str_name(), "NODE_STATE_")
+}
+
+/// Says what each draining node waits for.
+fn drains(nodes: &[proto::Node]) -> String {
+    let waiting = nodes.iter().filter(|node| !node.drain_waits_for.is_empty());
+    let line = |node: &proto::Node| {
+        let causes = node
+            .drain_waits_for
+            .join(", and for ")
+            .replace(char::is_control, " ");
+        format!(
+            "Node {} is not safe to stop: its drain waits for {causes}.\n",
+            node.id
+        )
+    };
+    waiting.map(line).collect()
 }
 
 pub(super) fn takeovers(takeovers: &[proto::Takeover]) -> String {
@@ -248,7 +271,7 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
                 node.region.clone(),
                 node.zone.clone(),
                 if node.may_vote { "yes" } else { "no" }.to_owned(),
-                name(node.state().as_str_name(), "NODE_STATE_"),
+                node_state(node),
                 pressure(node),
                 format!("{}{capacity}", node.participants),
                 node.rooms.to_string(),
@@ -264,7 +287,7 @@ pub(super) fn nodes(nodes: &[proto::Node]) -> String {
             ],
         );
     }
-    print(&table, "No node.")
+    print(&table, "No node.") + &drains(nodes)
 }
 
 pub(super) fn rooms(rooms: &[proto::Room]) -> String {

@@ -121,7 +121,8 @@ function TokenForm() {
         )}
         <button className="primary">Sign in</button>
         <p className="soft">
-          It is <code>admin.token</code> in the node’s configuration. Only this tab keeps it.
+          On the node’s machine, <code>flotilla admin console</code> prints a link that signs in. The token is <code>admin.token</code> in the node’s
+          configuration, or else the file of that name in its data directory. Only this tab keeps it.
         </p>
       </form>
     </main>

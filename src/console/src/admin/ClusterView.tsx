@@ -44,7 +44,7 @@ function describeNode(id: bigint, region: string, report: Report | undefined) {
   let role = member && (member.voter ? 'voter' : 'learner');
   if (role === 'voter' && !isDown && report?.leader) role = report.leader === id ? 'leader' : 'follower';
   const viewers = viewersOf(report?.audience.filter(({ node }) => node === id) ?? []);
-  if (state === 'draining' && !record?.participants && !viewers) state = 'drained';
+  if (state === 'draining' && record?.drained) state = 'drained';
   const pressure = isDown ? undefined : record?.pressure;
   return { id, region, record, state, role, isDown, viewers, pressure, lag: member?.lag };
 }
@@ -189,6 +189,7 @@ function NodeBox({ id, role, state, isDown, record, viewers, pressure }: Node) {
       <strong>node {id}</strong>
       {role && <span>{role === 'leader' ? '★ Raft leader' : `Raft ${role}`}</span>}
       {state !== 'serving' && <State>{state}</State>}
+      {!!record?.drainWaitsFor.length && <small>waits for {record.drainWaitsFor.join(', and for ')}</small>}
       {record && !isDown && <small>{counted(record.participants, 'participant')}</small>}
       {viewers > 0 && <small>{counted(viewers, 'viewer')}</small>}
       {pressure && (
@@ -235,7 +236,7 @@ function NodeAction({ id: node, region, state }: Node) {
   return (
     state === 'serving' && (
       <Action verb="Drain" {...target} run={(call) => admin.drainNode({ node }, call)}>
-        The node refuses new participants, and moves its own to other nodes. Its process keeps running.
+        The node refuses new participants, and moves its own to other nodes. Its process keeps running, and is safe to stop once it shows as drained.
       </Action>
     )
   );

@@ -29,6 +29,14 @@ export function setToken(value: string | null) {
   void queries.resetQueries();
 }
 
+/** Signs in by a link of `flotilla admin console`, and takes the token out of the address bar. */
+export function takeTokenFromLink() {
+  const given = new URLSearchParams(location.hash.slice(1)).get('token');
+  if (!given || !location.hash.startsWith('#token=')) return;
+  history.replaceState(null, '', location.pathname + location.search);
+  setToken(given);
+}
+
 export const admin = createClient(
   Admin,
   createGrpcWebTransport({

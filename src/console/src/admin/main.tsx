@@ -5,8 +5,11 @@ import { createRoot } from 'react-dom/client';
 
 import '../parts/parts.css';
 import './admin.css';
-import { queries } from './api';
+import { queries, takeTokenFromLink } from './api';
 import { App } from './App';
+
+takeTokenFromLink();
+addEventListener('hashchange', takeTokenFromLink);
 
 const root = document.getElementById('root');
 if (!root) throw new Error('the page has no #root');

@@ -1,8 +1,11 @@
 //! Tests that revocations, deletions and stops hold between regions, and of the search for a room.
 
+use flotilla_model::catalog::{CatalogCommand, EntryKind, Value};
 use flotilla_model::holders::RoomHash;
-use flotilla_model::limit::{EMPTY_HOLD_MS, OUTAGE_TOMBSTONE_MS};
+use flotilla_model::id::UnixMillis;
+use flotilla_model::limit::{EMPTY_HOLD_MS, OUTAGE_TOMBSTONE_MS, REVOCATION_MS};
 use flotilla_model::operation::{Operation, Stage};
+use flotilla_model::sealed::Sealed;
 
 use super::holders::{egress, having, pass, ring};
 use super::*;
@@ -39,7 +42,7 @@ fn isolated_join(site: &Site, room: &str) -> Step {
 }
 
 /// Removes `a` from the room `r`, and revokes its tokens from before this time.
-fn revocation(before: flotilla_model::id::UnixMillis) -> Command {
+fn revocation(before: UnixMillis) -> Command {
     Command::Leave {
         room: "r".into(),
         identity: "a".into(),
@@ -115,6 +118,64 @@ fn backup_region_keeps_a_deletion_and_ends_the_room_of_a_restored_holder() {
     sites[0].restart();
     converge(&mut sites);
     assert!(having(&sites, "r").is_empty());
+}
+
+#[test]
+fn region_that_returns_after_months_undoes_no_deletion_and_no_removal() {
+    let trunk = Value::Opaque {
+        key: EntryKind::InboundTrunk.key("ST_1".into()),
+        name: String::new(),
+        sealed: Sealed::default(),
+        index: Vec::new(),
+    };
+    let catalog = |change| Command::Catalog(Box::new(change));
+    let mut sites = regions_with_participant();
+    sites[0].done(catalog(CatalogCommand::Create(trunk.clone())));
+    sites[0].done(join("deleted", "b", 1));
+    converge(&mut sites);
+    for site in &mut sites[..2] {
+        site.done(silence(site, &["r2"]));
+    }
+    converge(&mut sites[..2]);
+    let revoked_at = sites[0].clock;
+    sites[0].done(revocation(revoked_at));
+    sites[0].done(Command::DeleteRoom {
+        room: "deleted".into(),
+    });
+    sites[0].done(catalog(CatalogCommand::Delete(trunk.key())));
+    converge(&mut sites[..2]);
+    for _ in 0..3 {
+        pass(&mut sites[..2], REVOCATION_MS);
+    }
+
+    sites[2].clock = sites[0].clock;
+    for site in &mut sites[..2] {
+        site.done(silence(site, &[]));
+    }
+    // The returning region's old records arrive first.
+    replicate(&mut sites, 2, 0);
+    converge(&mut sites);
+    let is_revoked = |site: &Site| {
+        site.state
+            .is_revoked(&"r".into(), [&"a".into()], UnixMillis(1))
+    };
+    assert!(having(&sites, "deleted").is_empty());
+    for site in &sites {
+        assert!(site.participant("r", "a").is_none() && is_revoked(site));
+        assert!(
+            site.state
+                .entry(&trunk.key())
+                .is_some_and(|entry| entry.is_deleted)
+        );
+    }
+    for _ in 0..2 {
+        pass(&mut sites, REVOCATION_MS + 1);
+    }
+    assert!(
+        !sites
+            .iter()
+            .any(|site| is_revoked(site) || site.state.entry(&trunk.key()).is_some())
+    );
 }
 
 #[test]

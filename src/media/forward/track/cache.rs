@@ -4,6 +4,15 @@
 //! gets them with their own timestamps, faster than real time, until it has caught up.
 //!
 //! If the publisher ignores PLIs, a new relay starts in the same way.
+//!
+//! The key frame must be younger than 3 s, with at most 256 KiB since its start. For a client with
+//! several video tracks, which share one link, the limit is 500 ms unless the track has 50
+//! subscribers on the shard. A subscription that resumes after a takeover does not use the cache.
+//!
+//! A source ignores PLIs if it is a WHIP publisher without transport-cc, or has left seven
+//! unanswered. Its limits are 12 s and about 6,000 packets, and a client that asks within 3 s gets
+//! the key frame again, at most twice. One publisher's rings grow by at most 24 MB, and a node
+//! spends at most 1 GiB on them. Beyond that, a new subscriber waits for the next key frame.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

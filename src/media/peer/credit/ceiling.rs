@@ -3,7 +3,7 @@
 //! No log orders that standby's restore and the takeovers in this region. So it skips twice as far as a
 //! local standby, and each checkpoint passes the resulting *ceiling* on to the next home.
 //! A connection has one such standby at a time, because no log orders the restores of two backup regions either.
-//! See `docs/adr/2027-01-04-remote-standby.md`.
+//! See `docs/adr/remote-standby.md`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

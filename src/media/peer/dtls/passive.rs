@@ -8,7 +8,7 @@
 //!     <-  Finished
 //! ```
 //! No other sequence is accepted. The result is a [`DtlsSnapshot`], which rtc-dtls imports as in a
-//! takeover. See `docs/adr/2026-12-29-dtls-without-cookie.md`.
+//! takeover. See `docs/adr/dtls.md`.
 
 use aws_lc_rs::tls_prf::{P_SHA256, Secret};
 use aws_lc_rs::{constant_time, digest};

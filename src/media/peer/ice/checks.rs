@@ -8,6 +8,9 @@
 //! (§7.3.1.1), and nominates its own pair. That client may still be controlled after an ICE restart.
 //!
 //! The node checks only an address from which the client has sent a valid check to some node.
+//!
+//! A full ICE agent is not needed: a node has a public address, so every client can start the
+//! checks. Only a mock of the ESP32 SDK has tested this.
 
 use std::time::{Duration, Instant};
 

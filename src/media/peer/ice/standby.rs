@@ -2,7 +2,7 @@
 //!
 //! A client checks its standby's candidate. The standby refuses, so that the client stays with its
 //! home, and records the source address. Keepalives then hold the client's NAT mapping open.
-//! No packet makes this node send media. See `docs/adr/2026-12-30-standby-candidate.md`.
+//! No packet makes this node send media. See `docs/adr/standby-candidate.md`.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;

@@ -112,6 +112,7 @@ fn of_participants() -> impl Strategy<Value = Command> {
                 identity,
                 update: ParticipantUpdate {
                     is_from_api: Some(true),
+                    attribute_bytes_max: None,
                     metadata: Some(text.clone()),
                     attributes: BTreeMap::from([("key".to_owned(), text)]),
                     permission,
@@ -421,6 +422,7 @@ proptest! {
     fn random_commands_keep_replicas_identical_and_preserve_invariants(entries in entries()) {
         let mut one = start();
         let mut other = start();
+        let mut bytes = 0;
         for entry in &entries {
             let before = one.clone();
             let known = one.requests.cached(entry.request).is_some();
@@ -429,6 +431,8 @@ proptest! {
             prop_assert_eq!(&decoded, entry);
             prop_assert_eq!(&applied, &other.apply(&decoded));
             check_invariants(&one);
+            bytes = crate::size::after_change(bytes, &before, &one);
+            prop_assert_eq!(bytes, crate::size::after_change(0, &State::default(), &one));
             check_versions(&before, &one, entry, &applied);
             if let Some(reply) = before.reply_if_noop(&entry.command)
                 && !known

@@ -211,9 +211,13 @@ fn command_is_encoded_with_the_lowest_format_version_that_can_represent_it() {
 #[test]
 fn every_new_cbor_field_is_tagged_with_its_encoding_version() {
     /// Number of fields and variants that exist in [`VERSION_MIN`], and so need no version tag.
-    /// It includes eight newer fields of `media::Settings`, which no log entry or Raft snapshot holds.
-    const UNTAGGED: usize = 680;
-    let files = std::fs::read_dir(env!("CARGO_MANIFEST_DIR")).expect("the crate's folder exists");
+    /// It includes eight newer fields of `media::Settings`, which no log entry or Raft snapshot holds,
+    /// and the two tables in `apply`, which only tagged fields hold.
+    const UNTAGGED: usize = 682;
+    let files = ["", "apply", "command"].into_iter().flat_map(|folder| {
+        std::fs::read_dir(format!("{}/{folder}", env!("CARGO_MANIFEST_DIR")))
+            .expect("the folder exists")
+    });
     let sources: String = files
         .filter_map(|file| std::fs::read_to_string(file.ok()?.path()).ok())
         .collect();

@@ -15,6 +15,7 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 use tracing::warn;
 
+use super::{AdminAccess, TokenFile};
 use crate::telemetry::Counters;
 
 /// A host may try one wrong token in this time, after a burst of [`GUESSES_MAX`].
@@ -36,15 +37,17 @@ struct Guesses {
 #[derive(Clone)]
 pub(super) struct TokenInterceptor {
     token: Option<[u8; 32]>,
+    token_file: Option<TokenFile>,
     guesses: Arc<Mutex<HashMap<IpAddr, Guesses>>>,
     refused: Counters,
 }
 
 impl TokenInterceptor {
-    /// Creates the interceptor. If `token` is `None`, it accepts every RPC.
-    pub(super) fn new(token: Option<&str>, refused: Counters) -> Self {
+    /// Creates the interceptor. Without a token, it accepts every RPC.
+    pub(super) fn new(access: &AdminAccess, refused: Counters) -> Self {
         Self {
-            token: token.map(digest),
+            token: access.token.as_deref().map(digest),
+            token_file: access.token_file.clone(),
             guesses: Arc::default(),
             refused,
         }
@@ -96,7 +99,12 @@ impl TokenInterceptor {
 impl Interceptor for TokenInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let caller = Caller::of(request.extensions()).map_or(OTHER_HOSTS, |one| one.address().ip());
-        self.check(Instant::now(), caller, bearer(request.metadata()))?;
+        if let Err(mut refusal) = self.check(Instant::now(), caller, bearer(request.metadata())) {
+            if let Some(file) = &self.token_file {
+                file.add_to(&mut refusal);
+            }
+            return Err(refusal);
+        }
         admit(&request);
         Ok(request)
     }
@@ -129,7 +137,11 @@ mod tests {
     fn interceptor(token: Option<&str>) -> TokenInterceptor {
         let metrics = crate::telemetry::Metrics::new(flotilla_model::id::NodeId(1))
             .expect("the names are valid");
-        TokenInterceptor::new(token, metrics.services.admin_refused.clone())
+        let access = AdminAccess {
+            token: token.map(str::to_owned),
+            ..AdminAccess::default()
+        };
+        TokenInterceptor::new(&access, metrics.services.admin_refused.clone())
     }
 
     #[test]

@@ -74,6 +74,8 @@ pub(super) fn node(node: &Node, state: &State) -> proto::Node {
         rooms,
         unreachable: false,
         pressure: None,
+        drained: false,
+        drain_waits_for: Vec::new(),
     }
 }
 

@@ -50,9 +50,10 @@ fn of_rejection(rejection: &Rejection) -> Code {
         }
         Rejection::ConcurrentChange => Code::Aborted,
         Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
-        Rejection::RoomFull | Rejection::LimitExceeded(_) | Rejection::AudienceOnly => {
-            Code::ResourceExhausted
-        }
+        Rejection::RoomFull
+        | Rejection::StateFull(_)
+        | Rejection::LimitExceeded(_)
+        | Rejection::AudienceOnly => Code::ResourceExhausted,
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::PermissionDenied,
     }
 }

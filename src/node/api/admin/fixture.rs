@@ -84,10 +84,12 @@ impl Port {
                 hub.clone(),
                 metrics,
             ),
+            drain: crate::control::drain::Progress::new(hub.clone(), || 0),
             hub,
             is_starting: Default::default(),
             backup_source: Default::default(),
-            secrets: "secret".into(),
+            keyring: crate::keyring::Keyring::of_cluster("secret".into()),
+            keys: Default::default(),
             cipher: crate::secret::Secrets::from("secret").credentials(None),
             relay_health: Default::default(),
             stats: crate::stats::Stats::new(group.clone(), mesh.clone()),
@@ -99,7 +101,7 @@ impl Port {
         };
         let access = AdminAccess {
             token: Some(TOKEN.to_owned()),
-            tls: None,
+            ..AdminAccess::default()
         };
         let (stop, stopped) = oneshot::channel::<()>();
         let serving = tokio::spawn(serve(port, context, access, async {

@@ -1,6 +1,6 @@
 //! Admin calls between nodes. They use the cluster port, because an admin port is usually on a loopback address.
 //!
-//! See `docs/adr/2027-01-01-console.md`.
+//! See `docs/adr/console.md`.
 
 use std::future::poll_fn;
 use std::time::Duration;

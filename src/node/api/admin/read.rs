@@ -38,11 +38,15 @@ impl AdminService {
 
     pub(super) async fn status(&self) -> proto::GetStatusResponse {
         let group = &self.context.group;
-        let has_quorum = can_change(&group.status())
-            && matches!(
-                tokio::time::timeout(QUORUM_WAIT, group.read()).await,
-                Ok(Ok(_))
-            );
+        let has_quorum = async {
+            can_change(&group.status())
+                && matches!(
+                    tokio::time::timeout(QUORUM_WAIT, group.read()).await,
+                    Ok(Ok(_))
+                )
+        };
+        let before = group.state();
+        let (has_quorum, key_problem) = tokio::join!(has_quorum, self.key_problem(&before));
         let status = group.status();
         let state = group.state();
         let absent = status.members.iter().filter_map(|member| {
@@ -68,6 +72,16 @@ impl AdminService {
             }
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
+        problems.extend(key_problem);
+        if let Some(budget) = group.state_budget()
+            && group.state_bytes() as u64 >= budget - budget / 10
+        {
+            problems.push(format!(
+                "the state has {} bytes, and its budget is {budget}: delete rooms or metadata, \
+                 or give the smallest node more memory (limit.max_state_size)",
+                group.state_bytes()
+            ));
+        }
         problems.extend(flotilla_control::regions::problem(&state.regions));
         problems.extend(backup_region::problem(&state.regions));
         problems.extend(backup_region::unknown_names(
@@ -103,6 +117,7 @@ impl AdminService {
     ) -> Result<proto::ListNodesResponse, Status> {
         let applied = self.applied(request.consistency).await?;
         let state = &applied.state;
+        let drains = self.drains(state).await;
         Ok(proto::ListNodesResponse {
             position: self.position(&applied),
             nodes: state
@@ -115,6 +130,8 @@ impl AdminService {
                         cause: pressure.cause.name().to_owned(),
                         sick: pressure.is_sick(),
                     }),
+                    drained: drains.get(&node.id).is_some_and(Vec::is_empty),
+                    drain_waits_for: drains.get(&node.id).cloned().unwrap_or_default(),
                     ..convert::node(node, state)
                 })
                 .collect(),

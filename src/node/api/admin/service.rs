@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::proto::admin_server::Admin;
 use super::stream::{Changes, Streams};
 use super::{AdminContext, error, proto};
-use crate::backup::Backup;
+use crate::backup;
 
 /// By this time, the held changes have arrived even without a read.
 const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
@@ -89,9 +89,10 @@ impl Admin for AdminService {
         let image = self.context.group.image().await;
         let image = image.map_err(|error| error::of_read(&error))?;
         let source = self.context.backup_source.clone();
-        let secrets = self.context.secrets.clone();
+        let keyring = self.context.keyring.clone();
+        let cipher = self.context.cipher.clone();
         let taken_at_ms = self.context.group.time().0;
-        let encode = move || Backup::new(source, taken_at_ms, image, &secrets).encode();
+        let encode = move || backup::encode(source, taken_at_ms, image, &cipher, &keyring);
         let encoded = tokio::task::spawn_blocking(encode).await;
         let bytes =
             bytes::Bytes::from(encoded.map_err(|error| Status::internal(error.to_string()))?);
@@ -110,6 +111,13 @@ impl Admin for AdminService {
         _request: Request<proto::GetStatusRequest>,
     ) -> Result<Response<proto::GetStatusResponse>, Status> {
         Ok(Response::new(self.status().await))
+    }
+
+    async fn get_node_report(
+        &self,
+        _request: Request<proto::GetNodeReportRequest>,
+    ) -> Result<Response<proto::GetNodeReportResponse>, Status> {
+        Ok(Response::new(self.report()))
     }
 
     async fn list_nodes(

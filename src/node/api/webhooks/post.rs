@@ -116,7 +116,8 @@ impl Poster {
             Err(PostError::NotSent(error)) => (Outcome::Unreachable, format!("{error:#}")),
             Err(PostError::NoResponse(error)) => (Outcome::NO_RESPONSE, format!("{error:#}")),
         };
-        if outcome != Outcome::Delivered && event.at.after(AGE_MS_MAX) < self.sessions.group.time()
+        if outcome != Outcome::Delivered
+            && event.at.after(AGE_MS_MAX) < self.sessions.group.log_time()
         {
             return (Outcome::Refused, format!("older than a day: {why}"));
         }

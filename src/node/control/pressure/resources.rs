@@ -64,6 +64,14 @@ pub(super) fn cpu_time() -> Option<Duration> {
     ))
 }
 
+/// Returns the machine's memory in bytes.
+#[expect(unsafe_code, reason = "the standard library has no call for it")]
+pub(super) fn physical_memory() -> Option<u64> {
+    // SAFETY: the call takes a number.
+    let read = |name| u64::try_from(unsafe { libc::sysconf(name) }).ok();
+    read(libc::_SC_PHYS_PAGES)?.checked_mul(read(libc::_SC_PAGESIZE)?)
+}
+
 /// Returns the quota in cores.
 fn cpu_quota(folder: &Path) -> Option<f64> {
     let (quota, period) = match read_to_string(folder.join("cpu.max")) {

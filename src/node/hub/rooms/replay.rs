@@ -633,7 +633,7 @@ fn is_for(sent: &CachedMessage, to: &Participant, rejoined: Option<Instant>) -> 
         && rejoined.is_none_or(|at| at <= sent.at)
 }
 
-/// Returns the age of a Raft log entry's timestamp, according to this node's wall clock.
+/// Returns the age of a Raft log entry's timestamp. `wall` is the present in the log's own time.
 pub(super) fn age(wall: UnixMillis, at: UnixMillis) -> Duration {
     Duration::from_millis(wall.0.saturating_sub(at.0))
 }

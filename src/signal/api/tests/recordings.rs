@@ -297,11 +297,10 @@ fn recorded_room_refuses_unrecordable_tracks_only_on_request() {
             .rooms
             .get(&flotilla_model::id::RoomName::from("recorded"))
             .expect("is open");
-        let me = state.participants.values().next().expect("has joined");
         let refuses = |(tracks, is_encrypted)| {
             room.config
                 .recording
-                .track_refusal((state, me), tracks, is_encrypted)
+                .track_refusal(state, tracks, is_encrypted)
                 .is_some()
         };
         assert_eq!(

@@ -610,7 +610,7 @@ fn subscriber_without_the_codec_gets_a_subscription_error() {
 }
 
 #[test]
-fn subscription_starts_no_earlier_than_the_last_change_of_a_permission() {
+fn subscription_starts_no_earlier_than_the_token_and_the_last_change_of_a_permission() {
     use flotilla_model::command::{Command, ParticipantUpdate};
     let mut world = World::new();
     let alice = world.join_default("alice");
@@ -618,7 +618,12 @@ fn subscription_starts_no_earlier_than_the_last_change_of_a_permission() {
     world.publish(alice, camera());
     let not_before =
         |world: &mut World, client| settings(world, client).expect("subscribed").not_before;
-    assert_eq!(not_before(&mut world, bob), None);
+    assert_eq!(
+        not_before(&mut world, bob),
+        Some(world.now),
+        "its token is new"
+    );
+    world.advance(Duration::from_secs(5));
     for can_subscribe in [false, true] {
         let permission = Some(flotilla_model::permission::Permission {
             can_subscribe,

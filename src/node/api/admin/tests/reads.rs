@@ -40,7 +40,7 @@ async fn non_loopback_admin_port_requires_a_token_or_client_certificates() {
     assert!(matches!(refused, Err(AdminError::Unprotected { .. })));
     let mut access = AdminAccess {
         token: Some("t".to_owned()),
-        tls: None,
+        ..AdminAccess::default()
     };
     assert!(super::super::check_access(open, &access).is_ok());
     access.token = None;

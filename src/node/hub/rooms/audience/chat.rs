@@ -3,6 +3,10 @@
 //! One broadcast costs a full node a write per viewer. All clients outside the stage therefore share
 //! one rate of broadcast packets, which falls as the audience grows. Their further broadcasts reach
 //! fewer participants. Each limit drops lossy packets first.
+//!
+//! That rate is `room.audience_deliveries_per_second` divided by a packet's cost, and at least four
+//! a second. The cost is the sum of the most viewers on one shard, the most logged participants on
+//! one node, and the audience nodes. One node delivers at most twice that rate to its viewers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

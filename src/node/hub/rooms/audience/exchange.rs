@@ -134,7 +134,7 @@ impl Rooms {
             .map(Arc::new);
         let has_senders = !audience.senders.is_idle() || !audience.unreported.is_empty();
         let viewers = audience.reports.viewers();
-        let count = viewers.saturating_add(room.participants.counts().seats);
+        let count = viewers.saturating_add(room.participants.counts().visible);
         let (announced, at) = audience.announced;
         let is_over = room.audience_nodes().is_empty() && audience.reports.is_empty();
         let is_due = at + COUNT_INTERVAL <= now || announced == 0 || is_over;

@@ -114,7 +114,7 @@ pub(super) fn place(
         counts
             && other.room == egress.room
             && publisher_of(state, other)
-                .is_some_and(|theirs| theirs.token_identity() == publisher.token_identity())
+                .is_some_and(|theirs| theirs.identity == publisher.identity)
     });
     if own.count() >= RECORDED_TRACKS_MAX {
         return Err(PARTICIPANT_IS_FULL);

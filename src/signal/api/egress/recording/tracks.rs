@@ -151,7 +151,7 @@ impl Plan {
         });
         let mut counts = BTreeMap::<_, usize>::new();
         wanted.sort_by_cached_key(|(publisher, track)| {
-            let count = counts.entry(publisher.token_identity()).or_default();
+            let count = counts.entry(&publisher.identity).or_default();
             *count += 1;
             (track.muted, *count)
         });

@@ -1,0 +1,273 @@
+//! Estimates the memory of the replicated state, and decides which commands its budget refuses.
+//!
+//! Every node holds the whole state, so all would run out of memory together. `flotilla-raft` keeps the total
+//! with [`after_change`], and calls [`check`] before it proposes. The state machine itself refuses nothing for
+//! its size. Tables with a small fixed limit, such as the revocations, are not counted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use minicbor::Encode;
+
+use crate::State;
+use crate::agent::AgentCommand;
+use crate::catalog::CatalogCommand;
+use crate::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
+use crate::encoding::encoded_len;
+use crate::map::{Map, changes};
+use crate::operation::{OperationCommand, Stage};
+use crate::participant::Participant;
+use crate::room::{Room, RoomSetup};
+
+/// Estimated overhead of a map entry in bytes: its string allocation plus its share of a map at
+/// two-thirds load.
+const MAP_ENTRY_BYTES: usize = 96;
+/// The fixed fields of a room or a participant, and its entries in the indexes.
+const RECORD_BYTES: usize = 1024;
+/// Growth up to this size is what an ordinary call needs.
+const SMALL_BYTES: usize = 4096;
+
+/// Returns the budget of a node with `memory` bytes. A snapshot, a backup and a list of all rooms each copy the
+/// state, and the log's caches and the calls need the rest.
+#[must_use]
+pub const fn budget_for(memory: u64) -> u64 {
+    memory / 8
+}
+
+/// Returns the size of `state`, given the `bytes` of `before`. The cost depends only on the size of the changes.
+#[must_use]
+pub fn after_change(bytes: usize, before: &State, state: &State) -> usize {
+    let mut total = Total(bytes);
+    let empty = Room::new("".into(), "".into(), Default::default(), Default::default());
+    for (_, old, new) in changes(&before.rooms, &state.rooms) {
+        total.replace(old, new, |room| room_bytes(room));
+        let old = old.map_or(&empty, Arc::as_ref);
+        let new = new.map_or(&empty, Arc::as_ref);
+        total.compare(&old.participants, &new.participants, |one| {
+            participant_bytes(one)
+        });
+        total.compare(&old.services.dispatches, &new.services.dispatches, |one| {
+            entry_bytes(one) + one.request.attributes.len() * MAP_ENTRY_BYTES
+        });
+    }
+    total.compare(&before.catalog(), &state.catalog(), |one| {
+        entry_bytes(&**one)
+    });
+    total.compare(&before.operations(), &state.operations(), |one| {
+        entry_bytes(&**one)
+    });
+    total.compare(
+        &before.regions.tombstones,
+        &state.regions.tombstones,
+        |_| 3 * MAP_ENTRY_BYTES,
+    );
+    total.0
+}
+
+struct Total(usize);
+
+impl Total {
+    fn compare<K: Ord, V: PartialEq>(
+        &mut self,
+        old: &Map<K, V>,
+        new: &Map<K, V>,
+        size: impl Fn(&V) -> usize,
+    ) {
+        for (_, old, new) in changes(old, new) {
+            self.replace(old, new, &size);
+        }
+    }
+
+    fn replace<V>(&mut self, old: Option<&V>, new: Option<&V>, size: impl Fn(&V) -> usize) {
+        self.0 = (self.0 + new.map_or(0, &size)).saturating_sub(old.map_or(0, &size));
+    }
+}
+
+/// Refuses a command that would take a state of `bytes` beyond `budget`. It never refuses a removal, a takeover,
+/// an import, a restore, or a change that needs no further memory.
+///
+/// # Errors
+/// [`Rejection::StateFull`].
+pub fn check(state: &State, command: &Command, bytes: usize, budget: u64) -> Result<(), Rejection> {
+    let (growth, limit) = match growth(state, command) {
+        Growth::New(0) | Growth::InCall(0) | Growth::Media(..=SMALL_BYTES) => return Ok(()),
+        // The reserve lets people enter and change the calls that exist.
+        Growth::InCall(small @ ..=SMALL_BYTES) => (small, budget.saturating_add(budget / 4)),
+        Growth::New(growth) | Growth::InCall(growth) | Growth::Media(growth) => (growth, budget),
+    };
+    if bytes.saturating_add(growth) as u64 > limit {
+        return Err(Rejection::StateFull(budget));
+    }
+    Ok(())
+}
+
+/// The bytes that a command adds, by what they are for.
+enum Growth {
+    /// A room or a catalog entry.
+    New(usize),
+    /// Something in a room that exists.
+    InCall(usize),
+    /// The tracks and subscriptions of a participant that is present.
+    Media(usize),
+}
+
+fn growth(state: &State, command: &Command) -> Growth {
+    let room = command.room().and_then(|name| state.rooms.get(name));
+    let participant = || room?.participants.get(command.participant()?.1);
+    match command {
+        Command::CreateRoom(create) => in_room(state, Some(create), 0),
+        Command::PutRoom { create, setup, .. } => {
+            in_room(state, Some(create), setup_bytes(setup.as_deref()))
+        }
+        Command::SetRoomMetadata { metadata, .. } => Growth::InCall(
+            room.map_or(0, |room| metadata.len().saturating_sub(room.metadata.len())),
+        ),
+        Command::Join(join) => in_room(state, join.create.as_ref(), join_bytes(state, join)),
+        Command::Promote { viewer, .. } => Growth::InCall(participant_bytes(viewer)),
+        Command::MoveParticipant { destination, .. } => in_room(state, Some(destination), 0),
+        Command::ForwardParticipant { destination, .. } => {
+            let copy = participant().map_or(0, |one| participant_bytes(one));
+            in_room(state, Some(destination), copy)
+        }
+        Command::UpdateParticipant { update, .. } => {
+            Growth::InCall(participant().map_or(0, |one| update_bytes(one, update)))
+        }
+        Command::StoreDataBlob { key, contents, .. } => {
+            let replaced = participant().and_then(|one| one.data_blobs.get(key));
+            Growth::InCall(match replaced {
+                Some(replaced) => contents.len().saturating_sub(replaced.len()),
+                None => MAP_ENTRY_BYTES + key.len() + contents.len(),
+            })
+        }
+        Command::SetSubscriptionPermission { permission, .. } => {
+            let replaced = participant().map_or(0, |one| encoded_len(&one.subscription_permission));
+            Growth::Media(encoded_len(permission).saturating_sub(replaced))
+        }
+        Command::PublishTrack { track, .. } => Growth::Media(encoded_len(track)),
+        Command::Agent(agent) => match &**agent {
+            AgentCommand::CreateDispatch {
+                create, request, ..
+            } => in_room(state, create.as_ref(), entry_bytes(&**request)),
+            _ => Growth::New(0),
+        },
+        Command::Catalog(change) => match &**change {
+            CatalogCommand::Create(value) | CatalogCommand::Replace(value, _) => {
+                let replaced = state
+                    .entry(&value.key())
+                    .map_or(0, |one| entry_bytes(&one.value));
+                Growth::New(entry_bytes(value).saturating_sub(replaced))
+            }
+            CatalogCommand::Delete(_) | CatalogCommand::Restore(_) => Growth::New(0),
+        },
+        // The later reports of an operation tell what has happened already.
+        Command::Operation(OperationCommand::Report(new))
+            if new.stage <= Stage::Starting && state.operation(&new.id).is_none() =>
+        {
+            Growth::InCall(entry_bytes(&**new))
+        }
+        _ => Growth::New(0),
+    }
+}
+
+/// Adds the room of `create` to `bytes`, unless it exists.
+fn in_room(state: &State, create: Option<&CreateRoom>, bytes: usize) -> Growth {
+    match create.filter(|create| !state.rooms.contains_key(&create.name)) {
+        Some(create) => {
+            let own = RECORD_BYTES + create.name.as_str().len() + create.metadata.len();
+            Growth::New(bytes + own + map_bytes(&create.options.tags))
+        }
+        None => Growth::InCall(bytes),
+    }
+}
+
+fn setup_bytes(setup: Option<&RoomSetup>) -> usize {
+    setup.map_or(0, encoded_len)
+}
+
+fn join_bytes(state: &State, join: &Join) -> usize {
+    let room = state.rooms.get(&join.room);
+    let replaced = room.and_then(|room| room.participants.get(&join.identity));
+    // A token's agents and webhooks are repeated in each join, and count for the first.
+    let setup = if replaced.is_none() {
+        setup_bytes(join.setup.as_deref())
+    } else {
+        0
+    };
+    let own = RECORD_BYTES + join.name.len() + join.metadata.len() + map_bytes(&join.attributes);
+    (own + setup).saturating_sub(replaced.map_or(0, |one| participant_bytes(one)))
+}
+
+fn update_bytes(participant: &Participant, update: &ParticipantUpdate) -> usize {
+    let mut added = 0;
+    let mut freed = 0;
+    for (new, old) in [
+        (&update.name, &participant.name),
+        (&update.metadata, &participant.metadata),
+    ] {
+        if let Some(new) = new {
+            added += new.len();
+            freed += old.len();
+        }
+    }
+    for (key, value) in &update.attributes {
+        let bytes = |value: &String| MAP_ENTRY_BYTES + key.len() + value.len();
+        added += if value.is_empty() { 0 } else { bytes(value) };
+        freed += participant.attributes.get(key).map_or(0, bytes);
+    }
+    added.saturating_sub(freed)
+}
+
+fn room_bytes(room: &Room) -> usize {
+    let services = &room.services;
+    RECORD_BYTES
+        + room.name.as_str().len()
+        + room.metadata.len()
+        + map_bytes(&room.options.tags)
+        + encoded_len(&services.webhooks)
+        + services.egress.as_deref().map_or(0, encoded_len)
+}
+
+fn participant_bytes(participant: &Participant) -> usize {
+    let tracks = participant
+        .tracks
+        .values()
+        .map(|track| entry_bytes(&**track));
+    let blobs = participant.data_blobs.values().map(|blob| blob.len());
+    RECORD_BYTES
+        + participant.name.len()
+        + record_bytes(participant)
+        + tracks.chain(blobs).sum::<usize>()
+}
+
+/// Estimates the bytes that a copy of a participant's record allocates.
+#[must_use]
+pub fn record_bytes(participant: &Participant) -> usize {
+    let entries =
+        |sizes: &mut dyn Iterator<Item = usize>| sizes.map(|size| MAP_ENTRY_BYTES + size).sum();
+    let permitted = &participant.subscription_permission.allowed;
+    let permitted_tracks = permitted.values().flatten().flatten();
+    let explicit = participant.subscriptions.explicit.keys();
+    let parts: [usize; 6] = [
+        map_bytes(&participant.attributes),
+        entries(&mut permitted.keys().map(|identity| identity.as_str().len())),
+        entries(&mut permitted_tracks.map(|track| track.as_str().len())),
+        entries(&mut explicit.map(|track| track.as_str().len())),
+        // Count only the map keys, because clones of a participant share the tracks and the data
+        // blob contents.
+        entries(&mut participant.tracks.keys().map(|track| track.as_str().len())),
+        entries(&mut participant.data_blobs.keys().map(Vec::len)),
+    ];
+    let other_entries = participant.data_tracks.len()
+        + 2 * (participant.data_subscriptions.len() + participant.forwards.len());
+    participant.metadata.len() + other_entries * MAP_ENTRY_BYTES + parts.iter().sum::<usize>()
+}
+
+fn map_bytes(map: &BTreeMap<String, String>) -> usize {
+    map.iter()
+        .map(|(key, value)| MAP_ENTRY_BYTES + key.len() + value.len())
+        .sum()
+}
+
+fn entry_bytes(value: &impl Encode<()>) -> usize {
+    2 * MAP_ENTRY_BYTES + encoded_len(value)
+}
