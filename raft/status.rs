@@ -131,6 +131,12 @@ impl Group {
         self.core.config.clock.steady().max(applied)
     }
 
+    /// Returns the group's generation, which each restore or recovery raises.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.core.generation.get()
+    }
+
     /// Returns the leader, if known, and the voters. Cheap enough for frequent polling.
     #[must_use]
     pub fn voters(&self) -> (Option<NodeId>, BTreeSet<NodeId>) {

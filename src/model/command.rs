@@ -605,7 +605,7 @@ pub enum Command {
         /// The room and the identity.
         #[cbor(n(0), tag(19))]
         key: RevocationKey,
-        /// The [digest](crate::encoding::digest) of the new permission.
+        /// The [digest](Permission::digest) of the new permission.
         #[cbor(n(1), tag(19))]
         permission: u64,
     },
@@ -729,7 +729,7 @@ impl Command {
             {
                 Some(Self::RevokePermissions {
                     key: RevocationKey::of(room, &updated.identity),
-                    permission: crate::encoding::digest(&updated.permission),
+                    permission: updated.permission.digest(),
                 })
             }
             _ => None,

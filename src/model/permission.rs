@@ -44,6 +44,15 @@ pub struct Permission {
 }
 
 impl Permission {
+    /// Returns a number that is equal for equal permissions. It omits `agent`, which a token's kind also sets.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        crate::encoding::digest(&Self {
+            agent: false,
+            ..self.clone()
+        })
+    }
+
     /// Whether the permission puts a participant on the stage, where the audience sees it.
     #[must_use]
     pub const fn is_for_stage(&self) -> bool {

@@ -13,10 +13,13 @@ use crate::State;
 use crate::agent::AgentCommand;
 use crate::catalog::CatalogCommand;
 use crate::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
+use crate::data_track::DataTrackChange;
 use crate::encoding::encoded_len;
+use crate::id::{Identity, TrackSid};
 use crate::map::{Map, changes};
 use crate::operation::{OperationCommand, Stage};
 use crate::participant::Participant;
+use crate::permission::SubscriptionPermission;
 use crate::room::{Room, RoomSetup};
 
 /// Estimated overhead of a map entry in bytes: its string allocation plus its share of a map at
@@ -90,9 +93,10 @@ impl Total {
 /// [`Rejection::StateFull`].
 pub fn check(state: &State, command: &Command, bytes: usize, budget: u64) -> Result<(), Rejection> {
     let (growth, limit) = match growth(state, command) {
-        Growth::New(0) | Growth::InCall(0) | Growth::Media(..=SMALL_BYTES) => return Ok(()),
-        // The reserve lets people enter and change the calls that exist.
+        Growth::New(0) | Growth::InCall(0) | Growth::Media(0) => return Ok(()),
+        // One reserve lets people enter and change the calls that exist, and a second one lets them publish.
         Growth::InCall(small @ ..=SMALL_BYTES) => (small, budget.saturating_add(budget / 4)),
+        Growth::Media(small @ ..=SMALL_BYTES) => (small, budget.saturating_add(budget / 2)),
         Growth::New(growth) | Growth::InCall(growth) | Growth::Media(growth) => (growth, budget),
     };
     if bytes.saturating_add(growth) as u64 > limit {
@@ -114,10 +118,12 @@ enum Growth {
 fn growth(state: &State, command: &Command) -> Growth {
     let room = command.room().and_then(|name| state.rooms.get(name));
     let participant = || room?.participants.get(command.participant()?.1);
+    // Each room that a participant is forwarded to has a copy of its record.
+    let copies = || 1 + participant().map_or(0, |one| one.forwards.len());
     match command {
         Command::CreateRoom(create) => in_room(state, Some(create), 0),
         Command::PutRoom { create, setup, .. } => {
-            in_room(state, Some(create), setup_bytes(setup.as_deref()))
+            in_room(state, Some(create), setup_bytes(room, setup.as_deref()))
         }
         Command::SetRoomMetadata { metadata, .. } => Growth::InCall(
             room.map_or(0, |room| metadata.len().saturating_sub(room.metadata.len())),
@@ -130,7 +136,7 @@ fn growth(state: &State, command: &Command) -> Growth {
             in_room(state, Some(destination), copy)
         }
         Command::UpdateParticipant { update, .. } => {
-            Growth::InCall(participant().map_or(0, |one| update_bytes(one, update)))
+            Growth::InCall(copies() * participant().map_or(0, |one| update_bytes(one, update)))
         }
         Command::StoreDataBlob { key, contents, .. } => {
             let replaced = participant().and_then(|one| one.data_blobs.get(key));
@@ -140,10 +146,30 @@ fn growth(state: &State, command: &Command) -> Growth {
             })
         }
         Command::SetSubscriptionPermission { permission, .. } => {
-            let replaced = participant().map_or(0, |one| encoded_len(&one.subscription_permission));
-            Growth::Media(encoded_len(permission).saturating_sub(replaced))
+            let replaced =
+                participant().map_or(0, |one| permission_bytes(&one.subscription_permission));
+            Growth::Media(copies() * permission_bytes(permission).saturating_sub(replaced))
         }
-        Command::PublishTrack { track, .. } => Growth::Media(encoded_len(track)),
+        Command::UpdateSubscriptions { tracks, .. } => {
+            // A room's real tracks are bounded, and a client may subscribe to all of them at once.
+            let is_new = |sid: &&TrackSid| {
+                room.is_some_and(|room| !room.publishers.contains_key(*sid))
+                    && participant()
+                        .is_some_and(|one| !one.subscriptions.explicit.contains_key(*sid))
+            };
+            Growth::Media(names_bytes(
+                tracks.keys().filter(is_new).map(TrackSid::as_str),
+            ))
+        }
+        Command::PublishTrack { track, .. }
+            if participant().is_some_and(|one| !one.tracks.contains_key(&track.sid)) =>
+        {
+            Growth::Media(copies() * entry_bytes(&**track))
+        }
+        Command::UpdateDataTracks {
+            change: DataTrackChange::Publish(_, track, _),
+            ..
+        } => Growth::Media(copies() * entry_bytes(&**track)),
         Command::Agent(agent) => match &**agent {
             AgentCommand::CreateDispatch {
                 create, request, ..
@@ -180,19 +206,31 @@ fn in_room(state: &State, create: Option<&CreateRoom>, bytes: usize) -> Growth {
     }
 }
 
-fn setup_bytes(setup: Option<&RoomSetup>) -> usize {
-    setup.map_or(0, encoded_len)
+/// A token's agents and webhooks are repeated in each join, and count for the first.
+fn setup_bytes(room: Option<&Arc<Room>>, setup: Option<&RoomSetup>) -> usize {
+    let (Some(room), Some(setup)) = (room, setup) else {
+        return setup.map_or(0, encoded_len);
+    };
+    let dispatches = || room.services.dispatches.values();
+    let agents = setup.agents.iter().filter(|request| {
+        !setup.is_repeated
+            && !dispatches()
+                .any(|one| one.request.is_same_agent(request) && one.deleted_at.is_none())
+    });
+    let webhooks = setup
+        .webhooks
+        .iter()
+        .filter(|one| !room.services.webhooks.contains(*one));
+    agents
+        .map(|one| entry_bytes(&**one))
+        .chain(webhooks.map(encoded_len))
+        .sum()
 }
 
 fn join_bytes(state: &State, join: &Join) -> usize {
     let room = state.rooms.get(&join.room);
     let replaced = room.and_then(|room| room.participants.get(&join.identity));
-    // A token's agents and webhooks are repeated in each join, and count for the first.
-    let setup = if replaced.is_none() {
-        setup_bytes(join.setup.as_deref())
-    } else {
-        0
-    };
+    let setup = setup_bytes(room, join.setup.as_deref());
     let own = RECORD_BYTES + join.name.len() + join.metadata.len() + map_bytes(&join.attributes);
     (own + setup).saturating_sub(replaced.map_or(0, |one| participant_bytes(one)))
 }
@@ -233,33 +271,52 @@ fn participant_bytes(participant: &Participant) -> usize {
         .values()
         .map(|track| entry_bytes(&**track));
     let blobs = participant.data_blobs.values().map(|blob| blob.len());
+    let data_tracks = participant
+        .data_tracks
+        .values()
+        .map(|track| encoded_len(&**track));
     RECORD_BYTES
         + participant.name.len()
         + record_bytes(participant)
-        + tracks.chain(blobs).sum::<usize>()
+        + tracks.chain(blobs).chain(data_tracks).sum::<usize>()
 }
 
 /// Estimates the bytes that a copy of a participant's record allocates.
 #[must_use]
 pub fn record_bytes(participant: &Participant) -> usize {
-    let entries =
-        |sizes: &mut dyn Iterator<Item = usize>| sizes.map(|size| MAP_ENTRY_BYTES + size).sum();
-    let permitted = &participant.subscription_permission.allowed;
-    let permitted_tracks = permitted.values().flatten().flatten();
     let explicit = participant.subscriptions.explicit.keys();
-    let parts: [usize; 6] = [
+    let parts = [
         map_bytes(&participant.attributes),
-        entries(&mut permitted.keys().map(|identity| identity.as_str().len())),
-        entries(&mut permitted_tracks.map(|track| track.as_str().len())),
-        entries(&mut explicit.map(|track| track.as_str().len())),
+        permission_bytes(&participant.subscription_permission),
         // Count only the map keys, because clones of a participant share the tracks and the data
         // blob contents.
-        entries(&mut participant.tracks.keys().map(|track| track.as_str().len())),
-        entries(&mut participant.data_blobs.keys().map(Vec::len)),
+        names_bytes(
+            explicit
+                .chain(participant.tracks.keys())
+                .map(TrackSid::as_str),
+        ),
+        (participant.data_blobs.keys())
+            .map(|key| MAP_ENTRY_BYTES + key.len())
+            .sum(),
     ];
     let other_entries = participant.data_tracks.len()
         + 2 * (participant.data_subscriptions.len() + participant.forwards.len());
     participant.metadata.len() + other_entries * MAP_ENTRY_BYTES + parts.iter().sum::<usize>()
+}
+
+fn permission_bytes(permission: &SubscriptionPermission) -> usize {
+    let tracks = permission.allowed.values().flatten().flatten();
+    names_bytes(
+        permission
+            .allowed
+            .keys()
+            .map(Identity::as_str)
+            .chain(tracks.map(TrackSid::as_str)),
+    )
+}
+
+fn names_bytes<'a>(names: impl Iterator<Item = &'a str>) -> usize {
+    names.map(|name| MAP_ENTRY_BYTES + name.len()).sum()
 }
 
 fn map_bytes(map: &BTreeMap<String, String>) -> usize {

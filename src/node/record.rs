@@ -82,6 +82,7 @@ impl Recordings {
         shards: &Arc<Shards>,
         policy: AddressPolicy,
         metrics: Arc<Metrics>,
+        is_stopping: watch::Sender<bool>,
     ) -> Arc<Self> {
         Arc::new(Self {
             capacity: Semaphore::new(
@@ -99,7 +100,7 @@ impl Recordings {
             http: http::Client::new(policy),
             own_http: http::Client::new(AddressPolicy::new(Default::default(), &[])),
             metrics,
-            is_stopping: watch::Sender::new(false),
+            is_stopping,
         })
     }
 

@@ -165,7 +165,7 @@ impl Node {
         if let Some(folder) = &temporary_state {
             config.data_dir = folder.path().join("data");
         }
-        let admin_access = api::admin_access_with_token(&config, ports.admin.local_addr()?.port())?;
+        let admin_access = api::admin_access_with_token(&config, ports.admin.local_addr()?)?;
         let mut tasks = JoinSet::new();
         let clients = ClientRuntime::start()?;
         let cluster_port = admission.grpc("cluster", ports.cluster);
@@ -269,6 +269,7 @@ impl Node {
             &region.sessions.shards,
             stores,
             start.metrics.clone(),
+            member.drain.recordings.clone(),
         );
         clients.spawn(&mut tasks, recordings.clone().run());
         let api = Api {

@@ -427,6 +427,10 @@ impl<'a> Parts<'a> {
 
     fn claims(&self) -> Result<Claims, TokenError> {
         let mut payload: Value = parse_part(self.payload)?;
+        // Nodes of 0.2.0 gave such tokens to publish-only connections. No revocation of their owner reaches them.
+        if payload.get("flotillaOwner").is_some() {
+            return Err(TokenError::Revoked);
+        }
         drop_nulls(&mut payload);
         restore_case(&mut payload, CLAIM_NAMES);
         if let Some(video) = payload.get_mut("video") {

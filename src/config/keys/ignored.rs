@@ -3,7 +3,7 @@
 
 const GROUPS: &[(&str, &[&str])] = &[
     (
-        "a node stores nothing in Redis, and has two connections with fixed timeouts",
+        "a node has few connections to Redis, with fixed timeouts",
         &[
             "redis.dial_timeout",
             "redis.read_timeout",

@@ -230,13 +230,13 @@ pub(super) const KEYS: &[Key] = &[
         "redis.address",
         "host:port",
         "none",
-        "A Redis server as the bus for LiveKit's workers (workers.md). The nodes use it for nothing else.",
+        "A Redis server as the bus for LiveKit's workers (workers.md).",
     ),
     node(
         "redis.db",
         "number",
         "0",
-        "Nodes store nothing in Redis. Single nodes with different numbers may share a server.",
+        "A single node keeps a sealed copy of its SIP records and ingresses there. Single nodes with different numbers may share a server.",
     ),
     node(
         "redis.username",

@@ -23,6 +23,8 @@ pub struct Remaining {
     pub sessions: usize,
     /// WebSockets that it forwards to other nodes.
     pub forwarded: usize,
+    /// Recordings that it has not stored completely.
+    pub recordings: usize,
     /// Whether it refuses resumes.
     pub is_closed: bool,
 }
@@ -85,6 +87,11 @@ pub fn waits_for(
     for (count, noun, rest) in [
         (sessions, "client", "to move or leave"),
         (forwarded, "forwarded connection", "to move"),
+        (
+            remaining.map_or(0, |one| one.recordings),
+            "recording",
+            "to move or be stored",
+        ),
     ] {
         if count > 0 {
             all.push(format!(
@@ -103,14 +110,14 @@ pub fn waits_for(
         }
         Some(_) => {}
     }
-    // Drained voters must be safe to stop together, so those with lower ids count as gone.
+    // Drained voters must be safe to stop together, so all that drain count as gone.
     let stays = |other: &&NodeId| {
         let is_up = state
             .nodes
             .get(*other)
             .is_some_and(|one| !one.state.is_lost())
             && responds(**other);
-        **other != node && is_up && !(**other < node && is_draining(state, **other))
+        **other != node && is_up && !is_draining(state, **other)
     };
     let staying = voters.iter().filter(stays).count();
     let majority = voters.len() / 2 + 1;
@@ -137,6 +144,7 @@ mod tests {
     const CLOSED: Option<Remaining> = Some(Remaining {
         sessions: 0,
         forwarded: 0,
+        recordings: 0,
         is_closed: true,
     });
 
@@ -167,7 +175,7 @@ mod tests {
         let quorum = ["another voter: without this node, 1 of 3 would remain, and the quorum is 2"];
         assert_eq!(waits(&world, 3, 2), quorum);
         set(&mut world, 2, NodeState::Draining);
-        assert_eq!(waits(&world, 2, 0), [""; 0]);
+        assert_eq!(waits(&world, 2, 0), quorum);
         assert_eq!(waits(&world, 3, 0), quorum);
     }
 
@@ -194,13 +202,15 @@ mod tests {
         let busy = Remaining {
             sessions: 2,
             forwarded: 1,
+            recordings: 1,
             is_closed: false,
         };
         assert_eq!(
             waits(3, Some(busy)),
             [
                 "2 clients to move or leave",
-                "1 forwarded connection to move"
+                "1 forwarded connection to move",
+                "1 recording to move or be stored"
             ]
         );
     }

@@ -300,7 +300,7 @@ impl Edit<'_> {
         }
     }
 
-    fn set_close_at(&mut self, close_at: Option<UnixMillis>) {
+    pub(super) fn set_close_at(&mut self, close_at: Option<UnixMillis>) {
         let due = Due::Room(self.room.name.clone());
         self.deadlines.change(due, self.room.close_at, close_at);
         self.room.close_at = close_at;

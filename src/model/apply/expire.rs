@@ -1,26 +1,39 @@
 //! Handles expired deadlines, using the leader's timestamp on the command.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Context, State};
 use crate::command::{Outcome, Reply};
 use crate::deadline::Due;
 use crate::id::{Identity, RoomName, Version};
-use crate::limit::EXPIRED_MAX;
-use crate::participant::LeaveReason;
+use crate::limit::{ACTIVATION_MS, EXPIRED_MAX};
+use crate::participant::{LeaveReason, Participant};
 
 impl State {
-    /// Moves the joins that lie ahead to the command's timestamp. Otherwise a takeover would take new messages
-    /// for ones from before the join, and replay none of them.
+    /// Moves the times that lie ahead to the command's timestamp. Otherwise a takeover would take new messages for
+    /// ones from before the join, empty rooms would stay, and new tokens would count as revoked.
     pub(super) fn step_clock_back(&mut self, context: &mut Context<'_>) -> Reply {
         let at = context.at;
+        let activate_by = Some(at.after(ACTIVATION_MS));
         for (name, room) in &self.rooms.clone() {
-            for one in room.participants.values().filter(|one| one.joined_at > at) {
-                let mut edit = self.edit(name, at);
-                edit.participant_unversioned(&one.identity, |one| one.joined_at = at);
-                edit.finish(context);
+            let mut edit = self.edit(name, at);
+            let is_ahead =
+                |one: &&Arc<Participant>| one.joined_at > at || one.activate_by > activate_by;
+            for one in room.participants.values().filter(is_ahead) {
+                edit.participant_unversioned(&one.identity, |one| {
+                    one.joined_at = one.joined_at.min(at);
+                    one.activate_by = one.activate_by.min(activate_by);
+                });
             }
+            let timeout_ms = room
+                .options
+                .empty_timeout_ms
+                .max(room.options.departure_timeout_ms);
+            edit.set_close_at(room.close_at.min(Some(at.after(timeout_ms))));
+            edit.finish(context);
         }
+        self.limit_permission_changes(at);
         super::done(Version(0))
     }
 

@@ -2,7 +2,6 @@
 
 use super::State;
 use crate::deadline::Due;
-use crate::encoding::digest;
 use crate::holders::RevocationKey;
 use crate::id::{Identity, RoomName, UnixMillis};
 use crate::limit;
@@ -34,7 +33,9 @@ impl State {
         granted: &Permission,
     ) -> bool {
         self.permission_change(RevocationKey::of(room, identity))
-            .is_some_and(|change| issued_at < change.before && digest(granted) != change.permission)
+            .is_some_and(|change| {
+                issued_at < change.before && granted.digest() != change.permission
+            })
     }
 
     fn permission_change(&self, key: RevocationKey) -> Option<PermissionChange> {
@@ -55,6 +56,26 @@ impl State {
             ..Revocation::until(at.after(limit::REVOCATION_MS))
         };
         self.revoke(key, revocation);
+    }
+
+    /// Moves the changes of permissions that lie after `at` back to it.
+    pub(super) fn limit_permission_changes(&mut self, at: UnixMillis) {
+        let before = UnixMillis(at.0.saturating_sub(limit::REVOCATION_LEEWAY_MS));
+        for (key, revocation) in &self.revocations.clone() {
+            if let Some(change) = revocation
+                .permission_change
+                .filter(|one| one.before > before)
+            {
+                let permission_change = Some(PermissionChange { before, ..change });
+                self.revocations.insert(
+                    *key,
+                    Revocation {
+                        permission_change,
+                        ..*revocation
+                    },
+                );
+            }
+        }
     }
 
     pub(super) fn revoke(&mut self, key: RevocationKey, revocation: Revocation) {

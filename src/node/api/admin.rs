@@ -62,7 +62,7 @@ mod webhooks;
 
 pub use error::Starting;
 pub use peers::routes_for_peers;
-pub use token_file::TokenFile;
+pub use token_file::{Challenge, TokenFile};
 
 #[cfg(feature = "fuzzing")]
 pub use page::check_page;

@@ -1,7 +1,7 @@
 //! Makes a single node's SIP trunks, dispatch rules and ingresses outlast its disk, as LiveKit's do.
 //!
 //! LiveKit keeps them in Redis, so its containers need no volume. A single node with `redis` therefore keeps a
-//! sealed copy of its catalog there, in one hash: a field per entry, and one with the copy's wrapped secret.
+//! sealed copy of its catalog there, in one hash: a field per entry, and three that describe the copy.
 //! The node merges the copy into its log at the start, and writes each change before it answers.
 
 use std::collections::HashMap;
@@ -32,6 +32,10 @@ use crate::secret::Secrets;
 /// The purpose of the key that seals the entries.
 const ENTRIES: &str = "catalog in Redis";
 const SECRET_FIELD: &str = "secret";
+/// Counts the transactions, so that a node notices those of another server.
+const REVISION_FIELD: &str = "revision";
+/// The generation of the log that has written the copy. A restore raises a log's generation.
+const GENERATION_FIELD: &str = "generation";
 /// Interval at which the node checks that Redis still has the copy, and that the API keys still open it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long an API call or the node's start waits for Redis.
@@ -59,6 +63,7 @@ struct RedisCopy {
 /// What Redis has, as far as this node knows.
 struct RedisContents {
     connection: MultiplexedConnection,
+    revision: u64,
     secret: Secrets,
     /// The digest of the API keys that have wrapped `secret`. `None` if Redis has no secret.
     keys: Option<u64>,
@@ -187,11 +192,12 @@ impl RedisCopy {
         let mut contents = slot.take();
         // Redis may have restarted without its data, or a server that was stopping may have written to it.
         if let Some(one) = &mut contents {
-            let fields = cmd("HLEN")
+            let revision = cmd("HGET")
                 .arg(&self.name)
-                .query_async(&mut one.connection)
+                .arg(REVISION_FIELD)
+                .query_async::<Option<u64>>(&mut one.connection)
                 .await;
-            if fields.ok() != Some(one.catalog.len() + usize::from(one.keys.is_some())) {
+            if revision.ok().map(Option::unwrap_or_default) != Some(one.revision) {
                 contents = None;
             }
         }
@@ -212,8 +218,14 @@ impl RedisCopy {
             .arg(&self.name)
             .query_async(&mut connection)
             .await?;
+        let mut number = |field| {
+            let bytes = fields.remove(field)?;
+            str::from_utf8(&bytes).ok()?.parse::<u64>().ok()
+        };
+        let is_restored = number(GENERATION_FIELD).unwrap_or(0) < self.runner.generation();
         let mut contents = RedisContents {
             connection,
+            revision: number(REVISION_FIELD).unwrap_or(0),
             secret: Secrets::generate(),
             keys: None,
             catalog: Map::new(),
@@ -245,7 +257,15 @@ impl RedisCopy {
             let entry = resealed(&entry, &cipher, &self.runner.config.cipher);
             contents.catalog.insert(entry.value.key(), Arc::new(entry));
         }
-        self.merge(&contents.catalog).await?;
+        let mut merged = contents.catalog.clone();
+        if is_restored {
+            // The backup's entries win. The copy only adds those that were created since.
+            for key in self.runner.state().catalog().keys() {
+                merged.remove(key);
+            }
+            contents.keys = None;
+        }
+        self.merge(&merged).await?;
         Ok(contents)
     }
 
@@ -291,6 +311,8 @@ impl RedisCopy {
                 wrapped: spawn_blocking(move || keyring.wrap(&secret)).await?,
             };
             transaction.del(&self.name);
+            transaction.hset(&self.name, REVISION_FIELD, contents.revision);
+            transaction.hset(&self.name, GENERATION_FIELD, self.runner.generation());
             transaction.hset(&self.name, SECRET_FIELD, serde_json::to_vec(&stored)?);
         }
         let cipher = contents.secret.credentials(None);
@@ -305,7 +327,10 @@ impl RedisCopy {
             transaction.hset(&self.name, field, sealed);
         }
         if !transaction.is_empty() {
+            // After another server's write in between, the next check finds a higher number.
+            transaction.hincr(&self.name, REVISION_FIELD, 1);
             transaction.exec_async(&mut contents.connection).await?;
+            contents.revision += 1;
         }
         contents.catalog = catalog;
         Ok(())

@@ -112,4 +112,8 @@ impl Runner {
     pub(crate) fn state(&self) -> Arc<State> {
         self.remote().group.state()
     }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.remote().group.generation()
+    }
 }

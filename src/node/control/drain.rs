@@ -12,7 +12,7 @@ use flotilla_model::command::{Command, Rehome};
 use flotilla_model::id::NodeId;
 use flotilla_raft::Group;
 use flotilla_raft::interval::next_aligned_tick;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
 use crate::hub::Hub;
@@ -26,6 +26,8 @@ pub const MOVE_QUEUE_MAX: usize = 256;
 pub struct Progress {
     hub: Hub,
     forwarded: Arc<dyn Fn() -> usize + Send + Sync>,
+    /// Each recording on this node has a receiver.
+    pub(crate) recordings: watch::Sender<bool>,
     is_closed: Arc<AtomicBool>,
 }
 
@@ -35,6 +37,7 @@ impl Progress {
         Self {
             hub,
             forwarded: Arc::new(forwarded),
+            recordings: watch::Sender::new(false),
             is_closed: Arc::default(),
         }
     }
@@ -52,6 +55,7 @@ impl Progress {
             is_closed: self.is_closed(),
             sessions: self.hub.session_count(),
             forwarded: (self.forwarded)(),
+            recordings: self.recordings.receiver_count(),
         }
     }
 

@@ -229,14 +229,17 @@ pub(super) fn admin_access(config: &Config) -> anyhow::Result<AdminAccess> {
     })
 }
 
-/// Like [`admin_access`], with a generated token where every local user could call the admin `port` otherwise.
-pub(super) fn admin_access_with_token(config: &Config, port: u16) -> anyhow::Result<AdminAccess> {
+/// Like [`admin_access`], with a generated token where every local user could call the port at `address` otherwise.
+pub(super) fn admin_access_with_token(
+    config: &Config,
+    address: std::net::SocketAddr,
+) -> anyhow::Result<AdminAccess> {
     let mut access = admin_access(config)?;
     if !access.authenticates() && !config.development && !config.demo {
         let data = DataDir::open(&config.data_dir, &config.cluster.name, config.node_id)?;
         let token = data.admin_token()?;
         let path = std::path::absolute(config.data_dir.join(ADMIN_TOKEN))?;
-        access.token_file = Some(TokenFile::new(path, &token, port));
+        access.token_file = Some(TokenFile { path, address });
         access.token = Some(token);
     }
     Ok(access)

@@ -303,3 +303,13 @@ fn unknown_publish_source_does_not_permit_all_sources() {
     let sources = claims.permission().can_publish_sources;
     assert_eq!(sources, BTreeSet::from([Source::Unknown]));
 }
+
+#[test]
+fn token_of_a_publish_only_connection_is_refused() {
+    let claims =
+        r#"{"iss":"devkey","sub":"alice#camera","exp":1700000010,"flotillaOwner":"alice"}"#;
+    assert_eq!(
+        verify(&signed_json(HEADER, claims), &keys(), NOW),
+        Err(TokenError::Revoked)
+    );
+}

@@ -217,6 +217,7 @@ def test_status_says_while_nodes_have_different_api_keys(cluster):
         cluster.wait(lambda: warnings() == {False}, 20, "the nodes agree")
         cluster.node(3).reload_keys(keys)
         cluster.wait(lambda: warnings() == {True}, 20, "each node reports the difference")
+        assert cluster.status()["health"] == "healthy"
         set_keys(cluster, keys)
 
 

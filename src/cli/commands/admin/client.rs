@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use flotilla_node::api::admin::proto::admin_client::AdminClient;
-use flotilla_node::api::admin::{Starting, TokenFile, proto};
+use flotilla_node::api::admin::{Challenge, Starting, TokenFile, proto};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -131,21 +131,29 @@ impl Client {
         tls: &TlsFiles,
         consistency: proto::Consistency,
     ) -> anyhow::Result<Self> {
-        let endpoint = endpoint(address, tls)?;
-        let channel = endpoint.connect_lazy();
-        let mut service = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let token = match (token, endpoint.uri().port_u16()) {
-            (None, Some(port)) => generated_token(&mut service, port).await,
-            (token, _) => token.map(str::to_owned),
-        };
+        let mut address = address.to_owned();
+        let mut token = token.map(str::to_owned);
+        let named = endpoint(&address, tls)?;
+        let is_encrypted = named.uri().scheme_str() == Some("https");
+        if token.is_none()
+            && let Some((found, listener)) = generated_token(&named).await
+        {
+            token = Some(found);
+            // A name such as `localhost` may also lead to another user's process. TLS would notice that.
+            if !is_encrypted {
+                address = listener.to_string();
+            }
+        }
+        let channel = endpoint(&address, tls)?.connect_lazy();
+        let service = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let token = token.map(|token| format!("Bearer {token}").parse());
         Ok(Self {
             service,
-            address: address.to_owned(),
+            address,
             token: token
                 .transpose()
                 .context("--token contains invalid characters")?,
-            is_encrypted: endpoint.uri().scheme_str() == Some("https"),
+            is_encrypted,
             consistency,
         })
     }
@@ -204,7 +212,7 @@ impl Client {
                 "{}. The node's token is in {:?} on its machine: run this command as a user who can read that file, \
                  such as root, or give the token with --token or FLOTILLA_ADMIN_TOKEN",
                 status.message(),
-                file.path()
+                file.path
             ),
             Code::Unauthenticated => anyhow!(
                 "{}; give it with --token or FLOTILLA_ADMIN_TOKEN",
@@ -569,13 +577,13 @@ impl Client {
 }
 
 /// Asks the node where its generated token is, and reads it. Any other answer leaves the error to the next call.
-async fn generated_token(service: &mut AdminClient<Channel>, port: u16) -> Option<String> {
-    let asked = service.get_node_report(proto::GetNodeReportRequest {});
-    let refusal = tokio::time::timeout(CONNECT_TIMEOUT, asked)
-        .await
-        .ok()?
-        .err()?;
-    TokenFile::named_by(&refusal)?.read(port)
+async fn generated_token(endpoint: &Endpoint) -> Option<(String, std::net::SocketAddr)> {
+    let mut request = Request::new(proto::GetNodeReportRequest {});
+    let challenge = Challenge::add_to(request.metadata_mut());
+    let mut service = AdminClient::new(endpoint.connect_lazy());
+    let asked = tokio::time::timeout(CONNECT_TIMEOUT, service.get_node_report(request));
+    let found = challenge.read_token(&asked.await.ok()?.err()?);
+    found.filter(|(_, listener)| endpoint.uri().port_u16() == Some(listener.port()))
 }
 
 fn authority(address: &str) -> &str {

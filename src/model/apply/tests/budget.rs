@@ -1,9 +1,11 @@
 //! Tests of the state's size, and of what its budget refuses.
 
 use super::*;
+use crate::agent::AgentRequest;
 use crate::catalog::{CatalogCommand, EntryKind, Value};
 use crate::command::Join;
-use crate::fixture::services::{configure, dispatch, forward, remove};
+use crate::fixture::services::{configure, dispatch, forward, publish_data_track, remove};
+use crate::room::RoomSetup;
 use crate::sealed::Sealed;
 use crate::size;
 
@@ -58,7 +60,31 @@ fn large_changes() -> Vec<Command> {
             attributes: [("key".to_owned(), text())].into(),
             ..ParticipantUpdate::default()
         }),
+        Command::UpdateSubscriptions {
+            room: "r".into(),
+            identity: "a".into(),
+            tracks: (0..64)
+                .map(|number| (format!("{number:01000}").into(), false))
+                .collect(),
+        },
+        Command::Join(Box::new(Join {
+            metadata: text(),
+            sid: "PA_again".into(),
+            setup: Some(Box::new(RoomSetup {
+                agents: vec![Arc::new(AgentRequest {
+                    metadata: text(),
+                    ..AgentRequest::default()
+                })],
+                ..RoomSetup::default()
+            })),
+            ..join_of("r", "b", 1)
+        })),
         forward("r", "a", "new"),
+        // Half of the growth is in the forwarded copy.
+        update(ParticipantUpdate {
+            metadata: Some("x".repeat(LARGE + LARGE / 2)),
+            ..ParticipantUpdate::default()
+        }),
         Command::Catalog(Box::new(CatalogCommand::Create(trunk(LARGE)))),
     ]
 }
@@ -67,14 +93,18 @@ fn large_changes() -> Vec<Command> {
 fn every_large_change_is_counted_and_refused_beyond_the_budget() {
     let mut replica = Replica::new();
     replica.done(join("r", "a", 1));
-    for command in large_changes() {
+    for (number, command) in large_changes().into_iter().enumerate() {
         let before = bytes(&replica);
         let check =
             |free: usize| size::check(&replica.state, &command, before, (before + free) as u64);
         assert!(matches!(check(LARGE - 1), Err(Rejection::StateFull(_))));
-        assert_eq!(check(3 * LARGE), Ok(()));
+        assert_eq!(check(4 * LARGE), Ok(()));
         replica.done(command);
-        assert!(bytes(&replica) >= before + LARGE);
+        assert!(
+            bytes(&replica) >= before + LARGE,
+            "change {number} adds {}",
+            bytes(&replica) - before
+        );
     }
     for room in ["r", "new"] {
         replica.done(Command::DeleteRoom { room: room.into() });
@@ -100,6 +130,15 @@ fn full_state_lets_calls_continue_and_never_refuses_a_removal_or_a_takeover() {
             "{command:?}"
         );
     }
+    for command in [
+        publish("r", "a", "TR_1", Source::Camera),
+        publish_data_track("r", "a"),
+    ] {
+        assert!(
+            passes(&command, budget + budget / 4) && !passes(&command, 2 * budget),
+            "{command:?}"
+        );
+    }
     assert!(!passes(&join("new", "b", 1), budget));
     let a = replica.participant("r", "a");
     let moves = vec![Rehome {
@@ -110,7 +149,6 @@ fn full_state_lets_calls_continue_and_never_refuses_a_removal_or_a_takeover() {
         home: NodeId(2),
     }];
     for command in [
-        publish("r", "a", "TR_1", Source::Camera),
         join("r", "a", 2),
         room_metadata(LARGE),
         room_metadata(0),

@@ -1,4 +1,4 @@
-//! Tests of the revocations that follow a change of permissions.
+//! Tests of the revocations that follow a change of permissions, also across a step of the clock.
 
 use super::*;
 
@@ -24,7 +24,13 @@ fn change_of_permissions_revokes_only_older_tokens_with_other_grants() {
     let revoked = |replica: &Replica| {
         [
             (old, permission()),
-            (old, listener.clone()),
+            (
+                old,
+                Permission {
+                    agent: true,
+                    ..listener.clone()
+                },
+            ),
             (new, permission()),
         ]
         .map(|(issued_at, granted)| {
@@ -39,4 +45,29 @@ fn change_of_permissions_revokes_only_older_tokens_with_other_grants() {
     assert!(!replica.state.is_revoked(&"r".into(), [&"a".into()], old));
     change(&mut replica, &permission());
     assert_eq!(revoked(&replica), [false, true, false]);
+}
+
+#[test]
+fn step_back_of_the_clock_takes_deadlines_and_revocations_along() {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    let mut replica = Replica::new();
+    replica.advance_ms(DAY_MS);
+    replica.done(Command::CreateRoom(create("empty")));
+    replica.done(join("r", "never connects", 1));
+    let key = crate::holders::RevocationKey::of(&"r".into(), &"a".into());
+    replica.done(Command::RevokePermissions { key, permission: 0 });
+
+    replica.now -= DAY_MS;
+    replica.done(Command::StepClockBack);
+    let now = UnixMillis(replica.now);
+    assert!(
+        !replica
+            .state
+            .is_permission_revoked(&"r".into(), &"a".into(), now, &permission())
+    );
+    for _ in 0..2 {
+        replica.advance_ms(3_600_000);
+        replica.done(Command::Expire);
+    }
+    assert!(replica.state.rooms.is_empty());
 }

@@ -37,7 +37,8 @@ struct Guesses {
 #[derive(Clone)]
 pub(super) struct TokenInterceptor {
     token: Option<[u8; 32]>,
-    token_file: Option<TokenFile>,
+    /// A generated token, and its file.
+    generated: Option<(String, TokenFile)>,
     guesses: Arc<Mutex<HashMap<IpAddr, Guesses>>>,
     refused: Counters,
 }
@@ -47,7 +48,7 @@ impl TokenInterceptor {
     pub(super) fn new(access: &AdminAccess, refused: Counters) -> Self {
         Self {
             token: access.token.as_deref().map(digest),
-            token_file: access.token_file.clone(),
+            generated: access.token.clone().zip(access.token_file.clone()),
             guesses: Arc::default(),
             refused,
         }
@@ -62,6 +63,11 @@ impl TokenInterceptor {
                 "admin token required: send it as metadata `authorization: Bearer <token>`",
             )
         })?);
+        let is_right = verify_slices_are_equal(&given, expected).is_ok();
+        // A generated token is too long to guess, and the limit would let any local user block the operator.
+        if is_right && self.generated.is_some() {
+            return Ok(());
+        }
         let mut all = self.guesses.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= HOSTS_MAX {
             all.retain(|_, guesses| !guesses.limiter.is_idle(now));
@@ -76,7 +82,7 @@ impl TokenInterceptor {
                 "too many wrong admin tokens came from this address; try again in 2 s",
             ));
         }
-        if verify_slices_are_equal(&given, expected).is_ok() {
+        if is_right {
             return Ok(());
         }
         self.refused.with_label_values(&["wrong_token"]).inc();
@@ -100,8 +106,8 @@ impl Interceptor for TokenInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let caller = Caller::of(request.extensions()).map_or(OTHER_HOSTS, |one| one.address().ip());
         if let Err(mut refusal) = self.check(Instant::now(), caller, bearer(request.metadata())) {
-            if let Some(file) = &self.token_file {
-                file.add_to(&mut refusal);
+            if let Some((token, file)) = &self.generated {
+                file.add_to(&mut refusal, token, request.metadata());
             }
             return Err(refusal);
         }
@@ -162,6 +168,20 @@ mod tests {
         assert_eq!(check(9999, 1, "right"), Ok(()));
         assert_eq!(check(12_000, 2, "right"), Ok(()));
         assert_eq!(auth.refused.with_label_values(&["wrong_token"]).get(), 114);
+    }
+
+    #[test]
+    fn guesses_never_block_a_generated_token() {
+        let mut auth = interceptor(Some("right"));
+        let file = TokenFile {
+            path: "admin.token".into(),
+            address: ([127, 0, 0, 1], 7891).into(),
+        };
+        auth.generated = Some(("right".to_owned(), file));
+        let check =
+            |token: &str| auth.check(Instant::now(), Ipv4Addr::LOCALHOST.into(), Some(token));
+        assert!((0..100).all(|guess| check(&guess.to_string()).is_err()));
+        assert!(check("right").is_ok());
     }
 
     fn call(auth: Option<&str>, header: Option<&str>) -> Result<(), String> {

@@ -72,13 +72,14 @@ impl AdminService {
             }
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
-        problems.extend(key_problem);
+        // These leave the region healthy, because a rolling restart waits for that, and may be their cure.
+        let mut warnings = Vec::from_iter(key_problem);
         if let Some(budget) = group.state_budget()
             && group.state_bytes() as u64 >= budget - budget / 10
         {
-            problems.push(format!(
-                "the state has {} bytes, and its budget is {budget}: delete rooms or metadata, \
-                 or give the smallest node more memory (limit.max_state_size)",
+            warnings.push(format!(
+                "the state has {} bytes, and its budget is {budget}: delete rooms or metadata, remove a region \
+                 that is lost for good, or give the smallest node more memory (limit.max_state_size)",
                 group.state_bytes()
             ));
         }
@@ -103,6 +104,7 @@ impl AdminService {
         } else {
             proto::Health::Degraded
         };
+        problems.extend(warnings);
         proto::GetStatusResponse {
             position: self.position_now(),
             groups: vec![group_status(&status)],

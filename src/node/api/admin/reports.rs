@@ -37,6 +37,7 @@ impl AdminService {
             api_keys_digest: context.keys.digest(),
             sessions: remaining.sessions as u32,
             forwarded: remaining.forwarded as u32,
+            recordings: remaining.recordings as u32,
             closed: remaining.is_closed,
         }
     }
@@ -90,6 +91,7 @@ impl AdminService {
             let remaining = report.map(|report| Remaining {
                 sessions: report.sessions as usize,
                 forwarded: report.forwarded as usize,
+                recordings: report.recordings as usize,
                 is_closed: report.closed,
             });
             (
