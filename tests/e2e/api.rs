@@ -1,5 +1,5 @@
 //! Tests of the server API and the signalling port: retries on other nodes, large tokens,
-//! publish-only connections, and two `flotilla dev` processes on one host.
+//! and two `flotilla dev` processes on one host.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
