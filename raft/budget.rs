@@ -30,6 +30,13 @@ impl Group {
             .min()
     }
 
+    /// Returns the budget, if the state has 90 % of it.
+    #[must_use]
+    pub fn nearly_used_budget(&self) -> Option<u64> {
+        self.state_budget()
+            .filter(|budget| self.state_bytes() as u64 >= budget - budget / 10)
+    }
+
     fn own_budget(&self) -> Option<u64> {
         Some(self.core.budget.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
@@ -50,12 +57,22 @@ impl Group {
     }
 }
 
-/// Keeps this node's budget in the log.
+/// Keeps this node's budget in the log, and warns when the state nears the budget.
 pub(crate) async fn announce(group: &Group) {
     let node = group.core.config.node;
     let mut tick = aligned_interval(CHECK_INTERVAL);
+    let mut was_near = false;
     loop {
         tick.tick().await;
+        let near = group.nearly_used_budget();
+        if near.is_some() && !was_near {
+            tracing::warn!(
+                bytes = group.state_bytes(),
+                budget = near,
+                "the state nears its budget, at which new rooms are refused; see limit.max_state_size"
+            );
+        }
+        was_near = near.is_some();
         let state = group.state();
         let Some(bytes) = group.own_budget() else {
             continue;

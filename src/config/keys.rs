@@ -480,7 +480,7 @@ const KEYS: &[Key] = &[
         "limit.max_state_size",
         "bytes",
         "an eighth of the node's memory",
-        "Budget for the rooms, participants, trunks and other records that every node of a region holds. The smallest value in the region applies. Changes beyond it get `resource_exhausted`.",
+        "Budget for the rooms, participants, trunks and other records that every node of a region holds. The smallest value in the region applies. Changes beyond it get `resource_exhausted`. 0 selects the default.",
     ),
     node(
         "limit.max_data_blob_key_length",

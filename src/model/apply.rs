@@ -191,6 +191,9 @@ impl State {
             }
             self.trim_outbox();
         }
+        if self.all_read(19) {
+            self.requests.survive_step(entry.at);
+        }
         let cached = CachedReply::of(&result);
         self.requests
             .record(self.revision, entry.request, entry.at, cached);

@@ -16,6 +16,9 @@ use crate::map::Map;
 /// entry, so the value must exceed 1 for the cache to shrink.
 const EVICTIONS_MAX: usize = 16;
 
+/// For how long a proposer's retry is still recognised after the log's time has jumped.
+const RETRY_MS: u64 = 60_000;
+
 /// The compact form of a command's result in the deduplication cache.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub enum CachedReply {
@@ -120,6 +123,29 @@ impl Requests {
         Some(&record.cached)
     }
 
+    /// Keeps the newest replies for [`RETRY_MS`] more, if a step of the clock to `at` would expire them sooner.
+    pub(crate) fn survive_step(&mut self, at: UnixMillis) {
+        let oldest_kept = UnixMillis(at.0.saturating_sub(REQUEST_AGE_MAX_MS - RETRY_MS));
+        let newest = self.records.get_max().map(|(_, record)| record.at);
+        let Some(newest) = newest.filter(|newest| *newest < oldest_kept) else {
+            return;
+        };
+        let before = self.records.clone();
+        for (revision, record) in before
+            .iter()
+            .rev()
+            .take_while(|(_, one)| one.at.after(RETRY_MS) >= newest)
+        {
+            self.records.insert(
+                *revision,
+                Record {
+                    at: oldest_kept,
+                    ..record.clone()
+                },
+            );
+        }
+    }
+
     /// Caches a reply and evicts old replies. `revision` must increase, and `id` must be new.
     pub fn record(
         &mut self,
@@ -216,6 +242,25 @@ mod tests {
         }
         assert!(requests.records.values().all(|record| record.at.0 == later));
         assert_eq!(requests.revisions.len(), requests.records.len());
+    }
+
+    #[test]
+    fn step_of_the_clock_keeps_the_last_minutes_replies_for_one_more() {
+        let mut requests = Requests::default();
+        let mut add = |number, at| {
+            requests.survive_step(UnixMillis(at));
+            record(&mut requests, number, at);
+            requests
+                .records
+                .keys()
+                .map(|revision| revision.0)
+                .collect::<Vec<_>>()
+        };
+        add(1, 0);
+        add(2, 100_000);
+        assert_eq!(add(3, 9_000_000), [2, 3]);
+        assert_eq!(add(4, 9_000_000 + RETRY_MS), [2, 3, 4]);
+        assert_eq!(add(5, 9_000_001 + RETRY_MS), [3, 4, 5]);
     }
 
     #[test]

@@ -100,6 +100,14 @@ pub enum BackupError {
     NeedsSecret(String),
 }
 
+impl Header {
+    /// Whether the whole backup is encrypted, as from format 6 on.
+    #[must_use]
+    pub const fn is_sealed(&self) -> bool {
+        self.secret.is_some()
+    }
+}
+
 /// Returns the bytes of a backup of `image`, whose credentials `cipher` opens. Blocks.
 #[must_use]
 pub fn encode(

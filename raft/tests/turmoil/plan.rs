@@ -178,10 +178,10 @@ impl Plan {
                 (13, 0, clock(2, 2)),
                 (13, 0, clock(3, 2)),
                 (21, 0, Fault::ExpectLogTime(2 * HOUR_MS)),
-                (21, 0, clock(1, -1)),
-                (21, 0, clock(2, -1)),
-                (21, 0, clock(3, -1)),
-                (29, 0, Fault::ExpectLogTime(-HOUR_MS)),
+                (21, 0, clock(1, 1)),
+                (21, 0, clock(2, 1)),
+                (21, 0, clock(3, 1)),
+                (29, 0, Fault::ExpectLogTime(HOUR_MS)),
             ],
         };
         let events: Vec<_> = steps

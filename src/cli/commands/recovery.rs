@@ -43,18 +43,22 @@ pub(super) fn backup(args: &FileArgs) -> anyhow::Result<()> {
     let bytes = runtime()?.block_on(super::admin::download_backup(&admin))?;
     let header = Backup::decode(&bytes).context("the node's backup")?.header;
     write_durably(&args.file, &bytes).with_context(|| format!("cannot write {path}"))?;
+    let protection = match (header.is_sealed(), config.has_lasting_secret) {
+        (false, _) => "The node runs an earlier release, so the file is not encrypted.",
+        (true, true) => {
+            "Keep the configuration too: the file opens only with today's cluster.secret."
+        }
+        (true, false) => {
+            "Keep the configuration too: the file opens only with one of today's API secrets."
+        }
+    };
     print(&format!(
         "Wrote {path}: region `{}` of cluster `{}`, with {} at log index {}.\n\
-         A restore of it loses every later change. Keep the configuration too: the file opens only with {}.\n",
+         A restore of it loses every later change. {protection}\n",
         header.region,
         header.cluster_name,
         rooms(header.rooms),
         header.log_index,
-        if config.has_lasting_secret {
-            "today's cluster.secret"
-        } else {
-            "one of today's API secrets"
-        },
     ));
     Ok(())
 }
@@ -103,6 +107,9 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
             "\nRecords in total: {}. List them with the server API, and delete them again where needed.",
             restored.catalog.len()
         );
+    }
+    if config.is_single && matches!(config.bus, Some(flotilla_config::BusConfig::Redis(_))) {
+        lost += "\nAt the start, the copy in Redis adds the records that were created since the backup.";
     }
     report(&config, &restored, &lost);
     Ok(())

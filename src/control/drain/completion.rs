@@ -86,7 +86,11 @@ pub fn waits_for(
     let forwarded = remaining.map_or(0, |one| one.forwarded);
     for (count, noun, rest) in [
         (sessions, "client", "to move or leave"),
-        (forwarded, "forwarded connection", "to move"),
+        (
+            forwarded,
+            "forwarded connection",
+            "to close, or to move through a URL that leads to another node",
+        ),
         (
             remaining.map_or(0, |one| one.recordings),
             "recording",
@@ -123,7 +127,7 @@ pub fn waits_for(
     let majority = voters.len() / 2 + 1;
     if voters.contains(&node) && staying < majority {
         all.push(format!(
-            "another voter: without this node, {staying} of {} would remain, and the quorum is {majority}",
+            "another voter to start or resume: without the draining nodes, {staying} of {} would remain, and the quorum is {majority}",
             voters.len()
         ));
     }
@@ -172,7 +176,9 @@ mod tests {
         };
         set(&mut world, 3, NodeState::Draining);
         assert_eq!(waits(&world, 3, 0), [""; 0]);
-        let quorum = ["another voter: without this node, 1 of 3 would remain, and the quorum is 2"];
+        let quorum = [
+            "another voter to start or resume: without the draining nodes, 1 of 3 would remain, and the quorum is 2",
+        ];
         assert_eq!(waits(&world, 3, 2), quorum);
         set(&mut world, 2, NodeState::Draining);
         assert_eq!(waits(&world, 2, 0), quorum);
@@ -209,7 +215,7 @@ mod tests {
             waits(3, Some(busy)),
             [
                 "2 clients to move or leave",
-                "1 forwarded connection to move",
+                "1 forwarded connection to close, or to move through a URL that leads to another node",
                 "1 recording to move or be stored"
             ]
         );

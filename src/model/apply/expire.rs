@@ -17,20 +17,25 @@ impl State {
         let at = context.at;
         let activate_by = Some(at.after(ACTIVATION_MS));
         for (name, room) in &self.rooms.clone() {
-            let mut edit = self.edit(name, at);
             let is_ahead =
                 |one: &&Arc<Participant>| one.joined_at > at || one.activate_by > activate_by;
-            for one in room.participants.values().filter(is_ahead) {
+            let mut ahead = room.participants.values().filter(is_ahead).peekable();
+            let timeout_ms = room
+                .options
+                .empty_timeout_ms
+                .max(room.options.departure_timeout_ms);
+            let close_at = room.close_at.min(Some(at.after(timeout_ms)));
+            if ahead.peek().is_none() && close_at == room.close_at {
+                continue;
+            }
+            let mut edit = self.edit(name, at);
+            for one in ahead {
                 edit.participant_unversioned(&one.identity, |one| {
                     one.joined_at = one.joined_at.min(at);
                     one.activate_by = one.activate_by.min(activate_by);
                 });
             }
-            let timeout_ms = room
-                .options
-                .empty_timeout_ms
-                .max(room.options.departure_timeout_ms);
-            edit.set_close_at(room.close_at.min(Some(at.after(timeout_ms))));
+            edit.set_close_at(close_at);
             edit.finish(context);
         }
         self.limit_permission_changes(at);

@@ -38,6 +38,7 @@ def test_full_state_refuses_only_growth(room):
 
             first, second, *_ = await fill(run)
 
+            assert "limit.max_state_size" in "".join(cluster.status()["problems"])
             large = "m" * 5_000
             assert await run.api("UpdateRoomMetadata", metadata=large) == EXHAUSTED
             assert await run.api("UpdateParticipant", identity="ben", attributes={"a": large}) == EXHAUSTED

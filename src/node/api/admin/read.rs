@@ -74,12 +74,10 @@ impl AdminService {
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
         // These leave the region healthy, because a rolling restart waits for that, and may be their cure.
         let mut warnings = Vec::from_iter(key_problem);
-        if let Some(budget) = group.state_budget()
-            && group.state_bytes() as u64 >= budget - budget / 10
-        {
+        if let Some(budget) = group.nearly_used_budget() {
             warnings.push(format!(
-                "the state has {} bytes, and its budget is {budget}: delete rooms or metadata, remove a region \
-                 that is lost for good, or give the smallest node more memory (limit.max_state_size)",
+                "the state has {} bytes, and new rooms are refused at its budget of {budget}: delete rooms or \
+                 metadata, or raise limit.max_state_size, whose default follows the smallest node's memory",
                 group.state_bytes()
             ));
         }

@@ -127,7 +127,7 @@ fn key_problem(reports: &[Report]) -> Option<String> {
     let described: Vec<_> = groups.iter().map(describe).collect();
     (groups.len() > 1).then(|| {
         format!(
-            "the nodes have different API keys or secrets ({}): give all the same `keys`, and send them SIGHUP",
+            "the nodes have different API keys or secrets ({}): where the names match, a secret differs. Give all nodes the same keys",
             described.join(" / ")
         )
     })
