@@ -300,7 +300,7 @@ const KEYS: &[Key] = &[
         "rtc.data_channel_max_buffered_amount",
         "bytes",
         "0",
-        "Reliable data queued for one receiver, beyond which it misses messages. Applies only if `datachannel_slow_threshold` is 0. 0: 16 MiB.",
+        "Reliable data queued for one receiver, beyond which it must join again. Applies only if `datachannel_slow_threshold` is 0. 0: 16 MiB.",
     ),
     node(
         "rtc.shards",

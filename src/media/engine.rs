@@ -713,6 +713,7 @@ impl Engine {
                 TransportEvent::Failed(reason) => {
                     self.push_event(Event::Failed { peer: id, reason });
                 }
+                TransportEvent::DataOverrun => self.push_event(Event::DataOverrun { peer: id }),
                 TransportEvent::ChannelOpen(channel) => {
                     // Schedule a takeover checkpoint, because opening a data channel changed the
                     // SCTP association's state.

@@ -192,6 +192,11 @@ pub enum Event {
         /// The track with the unsupported codec.
         track: TrackSid,
     },
+    /// The client is too far behind on its reliable channel, and gets no further message on it.
+    DataOverrun {
+        /// The peer connection that owns the data channel.
+        peer: PeerId,
+    },
     /// A data channel is open both ways.
     ChannelOpen {
         /// The peer connection that owns the data channel.

@@ -363,6 +363,7 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
             quality,
         } => (peer, Event::PublisherQuality(track, quality)),
         From::CodecUnsupported { peer, track } => (peer, Event::CodecUnsupported { track }),
+        From::DataOverrun { peer } => (peer, Event::DataOverrun),
         From::ChannelOpen { peer, channel } => (
             peer,
             Event::ChannelOpen {

@@ -288,6 +288,8 @@ pub enum Event {
         /// The track with the unsupported codec.
         track: TrackSid,
     },
+    /// The client is too far behind on its reliable channel, and gets no further message on it.
+    DataOverrun,
     /// A data channel to the client has opened.
     ChannelOpen {
         /// The peer connection that carries the channel. The session sends queued messages only

@@ -77,7 +77,7 @@ pub struct DataLimits {
     pub message_bytes_max: usize,
     /// Message rate above which a client gets backpressure. 0 disables the limit.
     pub messages_per_second: u32,
-    /// Capacity of the reliable send queue in bytes. A full queue rejects new messages.
+    /// Capacity of the reliable send queue in bytes. A client that falls further behind must reconnect.
     pub reliable_bytes_max: usize,
     /// Slow-consumer threshold in bits per second. Reliable messages to a slower client are
     /// dropped, so that it does not block their senders. With 0, they stay queued.
@@ -134,7 +134,7 @@ pub enum SendError {
     /// The channel does not exist or is not open yet.
     #[error("the data channel is not open")]
     NotOpen,
-    /// The reliable channel's send queue is full.
+    /// The reliable channel's send queue is full, or has been.
     #[error("the data channel's queue is full")]
     Full,
     /// The message is longer than allowed.
@@ -147,6 +147,8 @@ pub enum SendError {
 pub(super) enum SctpEvent {
     /// The channel is open for sending and receiving.
     Open(Channel),
+    /// The client has missed a reliable message, and gets no further one.
+    Overrun,
     /// A message from the client arrived on this channel.
     Data(Channel, Bytes, DeliveryToken),
     /// The standbys need this before the next SACK.
@@ -288,12 +290,12 @@ impl Sctp {
         if message.len() > self.limits.message_bytes_max {
             return Err(SendError::TooLong);
         }
-        match self.outgoing.get_mut(channel as usize) {
-            Some(outgoing) if outgoing.is_reliable() => outgoing.push(message, share)?,
-            Some(outgoing) => outgoing.push_lossy(now, message)?,
+        let queued = match self.outgoing.get_mut(channel as usize) {
+            Some(outgoing) if outgoing.is_reliable() => outgoing.push(message, share),
+            Some(outgoing) => outgoing.push_lossy(now, message),
             None => return Err(SendError::NotOpen),
-        }
-        self.drive(now).map_err(|_| SendError::NotOpen)
+        };
+        queued.and(self.drive(now).map_err(|_| SendError::NotOpen))
     }
 
     /// Handles a decrypted SCTP packet from the client.
@@ -785,6 +787,10 @@ impl Sctp {
             let Some(id) = outgoing.stream() else {
                 continue;
             };
+            // A client that never opens the channel wants no messages, and may stay.
+            if outgoing.take_overrun() {
+                self.events.push_back(SctpEvent::Overrun);
+            }
             let Ok(mut stream) = association.stream(id) else {
                 outgoing.close();
                 continue;

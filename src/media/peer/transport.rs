@@ -96,6 +96,8 @@ pub enum TransportEvent {
     Failed(&'static str),
     /// A data channel is open both ways.
     ChannelOpen(Channel),
+    /// The reliable channel's send queue has overflowed.
+    DataOverrun,
     /// A message arrived on a data channel.
     Data {
         /// The channel on which the message arrived.
@@ -649,6 +651,7 @@ impl Transport {
             self.events.push_back(match event {
                 SctpEvent::Log(update) => TransportEvent::Log(update),
                 SctpEvent::Open(channel) => TransportEvent::ChannelOpen(channel),
+                SctpEvent::Overrun => TransportEvent::DataOverrun,
                 SctpEvent::Data(channel, payload, token) => TransportEvent::Data {
                     channel,
                     payload,

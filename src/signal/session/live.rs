@@ -276,6 +276,12 @@ impl Live {
                 }
             }
             Event::Lost => return leave::force_reconnect(core, LeaveReason::MediaFailure),
+            // A resume would hide the gap from the application.
+            Event::DataOverrun => {
+                tracing::warn!(room = %core.room, participant = %core.sid,
+                    "the client reads reliable messages too slowly, and must join again");
+                return leave::force_reconnect(core, LeaveReason::StateMismatch);
+            }
             // After a media engine restart, the client resumes as it does after a node failure.
             Event::Restarted => return leave::hand_over(core),
             Event::TrackDescribed { track, codecs } => {

@@ -201,12 +201,13 @@ import asyncio, sys, media
 async def main():
     client = await media.Client(*sys.argv[1:], "reader").connect()
     client.room.on("data_received", lambda packet: print(packet.topic, flush=True))
+    client.room.on("reconnecting", lambda: print("reconnecting", flush=True))
     await asyncio.Event().wait()
 asyncio.run(main())
 """
 
 
-def test_stopped_client_misses_reliable_data_beyond_the_buffer_limit(room):
+def test_stopped_client_joins_again_instead_of_skipping_reliable_data(room):
     async def scenario(cluster):
         arguments = (sys.executable, "-c", READER, cluster.url(1), room)
         reader = await asyncio.create_subprocess_exec(*arguments, cwd=os.path.dirname(__file__), stdout=asyncio.subprocess.PIPE)
@@ -232,7 +233,9 @@ def test_stopped_client_misses_reliable_data_beyond_the_buffer_limit(room):
                     await until(lambda: sum(one.topic == "bulk" for one in ben.data) == count, 30, "ben gets each message")
                 reader.send_signal(SIGCONT)
                 await asyncio.wait_for(deliver("last"), 60)
-                assert 5 <= topics.count("bulk") < 20
+                assert topics.count("bulk") < 20
+                assert "reconnecting" in topics[: topics.index("last")]
+                assert anna.named("participant_disconnected")
         finally:
             reader.kill()
             await asyncio.gather(reading, reader.wait())

@@ -37,8 +37,11 @@ pub(super) struct Outgoing {
     channel: Channel,
     /// The queue of a lossy channel, which uses none of the reliable queue's fields.
     lossy: Option<(LossyQueue<Bytes>, SendWindow)>,
-    /// Capacity of the reliable queue in bytes. A full queue rejects new messages.
+    /// Capacity of the reliable queue in bytes.
     bytes_max: usize,
+    /// Whether the queue has rejected a message. It then rejects all later ones, which would follow a gap.
+    is_overrun: bool,
+    has_reported_overrun: bool,
     state: State,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
@@ -70,6 +73,8 @@ impl Outgoing {
             channel,
             lossy: target.map(|target| (LossyQueue::new(target, limits.lossy_bytes_max), window)),
             bytes_max: limits.reliable_bytes_max,
+            is_overrun: false,
+            has_reported_overrun: false,
             state: State::Closed,
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -109,7 +114,8 @@ impl Outgoing {
     pub(super) fn push(&mut self, message: Bytes, share: Option<Share>) -> Result<(), SendError> {
         let cost = message.len() + ENTRY_BYTES;
         // An empty queue accepts any message, because the configured capacity may be small.
-        if self.is_waiting() && self.queued_bytes + cost > self.bytes_max {
+        self.is_overrun |= self.is_waiting() && self.queued_bytes + cost > self.bytes_max;
+        if self.is_overrun {
             self.dropped += 1;
             return Err(SendError::Full);
         }
@@ -121,6 +127,11 @@ impl Outgoing {
         self.queued_bytes += cost;
         self.queue.push_back(message);
         Ok(())
+    }
+
+    /// Returns true once after the queue has rejected a message.
+    pub(super) const fn take_overrun(&mut self) -> bool {
+        self.is_overrun && !std::mem::replace(&mut self.has_reported_overrun, true)
     }
 
     pub(super) fn pop(&mut self) -> Option<Bytes> {
@@ -230,15 +241,17 @@ mod tests {
     };
 
     #[test]
-    fn reliable_data_channel_rejects_new_messages_while_its_send_queue_is_full() {
+    fn reliable_data_channel_takes_no_message_after_one_that_did_not_fit() {
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         for _ in 0..5 {
             assert_eq!(outgoing.push(Bytes::from(vec![0; 136]), None), Ok(()));
         }
+        assert!(!outgoing.take_overrun());
         assert_eq!(outgoing.push(Bytes::new(), None), Err(SendError::Full));
         assert!(outgoing.pop().is_some());
-        assert_eq!(outgoing.push(Bytes::from(vec![0; 136]), None), Ok(()));
-        assert_eq!(outgoing.dropped(), 1);
+        assert_eq!(outgoing.push(Bytes::new(), None), Err(SendError::Full));
+        assert_eq!(outgoing.dropped(), 2);
+        assert!(outgoing.take_overrun() && !outgoing.take_overrun());
     }
 
     #[test]

@@ -263,6 +263,7 @@ impl Net {
             match event {
                 SctpEvent::Open(channel) => self.opened.push(channel),
                 SctpEvent::Log(_) => unreachable!("SACKs are not delayed"),
+                SctpEvent::Overrun => {}
                 SctpEvent::Data(channel, payload, _) => self.received.push((channel, payload)),
             }
         }
@@ -546,6 +547,8 @@ fn full_queue_rejects_reliable_and_drops_oldest_lossy_messages() {
     assert!((270..300).contains(&taken), "{taken}");
     let refused = net.server.send(net.now, Channel::Reliable, message.clone());
     assert_eq!(refused, Err(SendError::Full));
+    assert!(matches!(net.server.poll_event(), Some(SctpEvent::Overrun)));
+    assert!(net.server.poll_event().is_none());
     let lossy = |index: u32| {
         let mut message = index.to_be_bytes().to_vec();
         message.resize(100, 0);
@@ -574,9 +577,8 @@ fn full_queue_rejects_reliable_and_drops_oldest_lossy_messages() {
     let dropped = net.server.counts().lossy_dropped;
     assert!(dropped > 5000, "{dropped}");
     assert_eq!(arrived.last().map(|(_, m)| m), Some(&lossy(19_999)));
-    net.server
-        .send(net.now, Channel::Reliable, message)
-        .expect("has room again");
+    let after_the_gap = net.server.send(net.now, Channel::Reliable, message);
+    assert_eq!(after_the_gap, Err(SendError::Full));
 }
 
 #[test]

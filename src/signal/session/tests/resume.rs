@@ -338,13 +338,15 @@ fn media_engine_restart_makes_the_client_resume_without_leaving_the_room() {
 }
 
 #[test]
-fn client_must_fully_reconnect_if_the_media_engine_cannot_restore_its_peer_connections() {
-    let mut world = World::new();
-    let alice = world.join_default("alice");
-    world.media(alice, media::Event::Lost);
-    let sent = leave(&world, alice).expect("told to start over");
-    assert_eq!(sent.action, Action::Reconnect as i32);
-    assert!(world.room().participants.is_empty());
+fn client_must_fully_reconnect_if_its_peer_connections_or_a_reliable_message_are_lost() {
+    for event in [media::Event::Lost, media::Event::DataOverrun] {
+        let mut world = World::new();
+        let alice = world.join_default("alice");
+        world.media(alice, event);
+        let sent = leave(&world, alice).expect("told to start over");
+        assert_eq!(sent.action, Action::Reconnect as i32);
+        assert!(world.room().participants.is_empty());
+    }
 }
 
 #[test]

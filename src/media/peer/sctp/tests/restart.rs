@@ -160,6 +160,7 @@ impl Link {
         while let Some(event) = self.server.poll_event() {
             match event {
                 SctpEvent::Open(channel) => self.opened.push(channel),
+                SctpEvent::Overrun => unreachable!("the client reads"),
                 SctpEvent::Log(update) => self
                     .standby
                     .updates
