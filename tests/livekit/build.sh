@@ -3,10 +3,11 @@
 #
 #   tests/livekit/build.sh SUITE SERVER
 #
-# The tests change in three ways:
+# The tests change in four ways:
 # - flotilla_test.go starts their servers.
 # - Two final steps that inspect the server's memory are removed.
 # - The webhook test closes its room through the API.
+# - A limit of attributes leaves no room for `lk.rtc.joinRequestTime`, which Flotilla does not set.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 suite=$(realpath --canonicalize-missing "$1")
@@ -32,6 +33,7 @@ rm test/rtx_pairing_integration_test.go
 sed -i 's/service\.InitializeServer/newFlotilla/; s/service\.LivekitServer/flotilla/g; /redisClient()\.FlushAll/d' test/*.go
 sed -i '/pkg\/service"/s/"/_ "/' test/{integration_helpers,webhook_test,flexfec_*}.go
 sed -i '/^func TestSinglePublisher/,/^}/ s/room := s\.RoomManager/return ""; &/' test/singlenode_test.go
+sed -i 's/len(livekit\.AttrRTCJoinRequestTime) + 13 + 10/10/' test/singlenode_test.go
 sed -i 's/rm := server\.RoomManager.*/rm := server/' test/webhook_test.go
 cp "$here/flotilla_test.go" test/
 # No inlining and no debug data shorten the build. test_go.py uses the same flags, so both share Go's build cache.

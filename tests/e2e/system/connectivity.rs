@@ -240,7 +240,7 @@ async fn turn_server_rejects_forbidden_peers_and_invalid_requests() -> Result<()
         .await?;
     testbed.counts(["turn_allocations", ""], |count| count == 1)?;
     tunnel.login.1.push('x');
-    refused(allocate(&tunnel).await, "TURN error 400")?;
+    refused(allocate(&tunnel).await, "TURN error 401")?;
     for reason in ["forbidden_peer", "quota", "bad_credentials"] {
         testbed.counts(["turn_refused", reason], |count| count > 0)?;
     }
@@ -308,11 +308,12 @@ async fn proxy_protocol_header_is_accepted_only_from_trusted_proxies() -> Result
         let listed = testbed.cluster.admin(&["participants", "room"])?;
         Ok(listed["participants"][0]["paths"][0]["address"] == "192.0.2.7:9")
     })?;
-    ensure!(
-        health(&from(7, testbed.tls(NAME)?)).await.is_err(),
-        "that address has reached its connection limit"
-    );
-    health(&from(8, testbed.tls(NAME)?)).await
+    // The limit applies to the header's address, and only to connections without a valid login.
+    let mut stranger = from(7, testbed.tls(NAME)?).open().await?;
+    stranger.io.write_all(b"GET / HTTP/1.1\r\n").await?;
+    health(&from(8, testbed.tls(NAME)?)).await?;
+    health(&from(7, testbed.tls(NAME)?)).await?;
+    testbed.closes(stranger, &[], "evicted").await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
