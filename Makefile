@@ -55,11 +55,13 @@ test-system: need-root+rust+node+python+go setup build unit-system test-light fa
 test-long: need-root+rust+node+python+go setup build properties interop-long regions-smoke ## run the slow system tests that CI leaves out; needs root
 	$(MAKE) failover-smoke FAILOVER_ARGS=--spread
 
-lint: need-rust page ## run rustfmt, clippy, rustdoc and tsc
+lint: need-rust+python+go page ## run rustfmt, clippy, rustdoc, tsc, and the linters of the other languages
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --workspace --no-deps --quiet
 	cd src/console && npx --no-install tsc --noEmit
+	tests/setup.sh lint
+	tests/lint/run.sh
 
 fix: ## format the code and apply lint suggestions
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -95,7 +97,7 @@ unit: build-unprivileged ## run only the Rust tests of `make test` (ONLY=pattern
 	PROPTEST_RNG_SEED=1 cargo test $(UNPRIVILEGED) --tests --no-fail-fast -- --skip system:: $(ONLY)
 
 properties: need-rust page ## repeat the cores' unit tests with new property test seeds (ROUNDS=20)
-	for _ in $$(seq $(or $(ROUNDS),20)); do cargo test --config .cargo/optimised.toml --quiet --lib $(addprefix --package flotilla-,model signal media control); done
+	for _ in $$(seq $(or $(ROUNDS),20)); do cargo test --config .cargo/optimised.toml --quiet --lib $(addprefix --package flotilla-,model signal media control rooms); done
 
 sdk-smoke: test-build ## kill a node during a call between Python SDK clients
 	$(PYTEST) -v tests/interop/python/test_smoke.py

@@ -7,6 +7,7 @@ COPY src/node/proto/admin.proto ../node/proto/
 RUN npm ci && npm run build
 
 FROM rust:1.100-bookworm AS program
+RUN apt-get update && apt-get install --yes --no-install-recommends cmake
 WORKDIR /source
 COPY . .
 COPY --from=page /source/src/console/dist src/console/dist

@@ -7,6 +7,7 @@
 //! a [`Lab`](crate::lab::Lab).
 
 pub(crate) mod agents;
+mod backend;
 pub(crate) mod checker;
 mod detection;
 mod faults;
@@ -95,6 +96,7 @@ impl Options {
             firefox: self.firefox,
             subscriptions: self.subscriptions,
             pause_ms: self.pause,
+            has_unlisted: self.path.is_none(),
             ..ClientMix::default()
         }
     }

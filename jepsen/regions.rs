@@ -158,6 +158,7 @@ impl Options {
             swift: count(Kind::Swift),
             subscriptions: self.subscriptions,
             pause_ms: PAUSE_MS,
+            has_unlisted: false,
         }
     }
 }

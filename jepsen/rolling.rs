@@ -155,7 +155,7 @@ async fn run_plan(
         }
         let wire = running
             .take()
-            .map(|capture| check_capture(capture, out))
+            .map(|capture| check_capture(capture, &[], out))
             .transpose()?;
         report.add(name, rounds, wire);
     }

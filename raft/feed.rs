@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use flotilla_model::State;
-use flotilla_model::event::Event;
+pub use flotilla_model::event::Change;
 use flotilla_model::id::{Revision, UnixMillis};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -23,24 +23,6 @@ pub const HISTORY_MAX: usize = 4096;
 /// Memory budget for buffered state changes, in bytes. The latest change is retained regardless of
 /// its size.
 const HISTORY_BYTES: usize = 8 << 20;
-
-/// The effect of one applied command on the replicated state.
-#[derive(Clone, Debug)]
-pub struct Change {
-    /// The state's revision after this change. Each change increments it by one.
-    pub revision: Revision,
-    /// Index of the command's log entry. Commands of one batch share the index.
-    pub log_index: u64,
-    /// The leader's timestamp for the command. It never decreases between changes.
-    pub at: UnixMillis,
-    /// The events that the command produced, in order. May be empty.
-    pub events: Vec<Event>,
-    /// The replicated state before the Raft log entry that contains this command.
-    pub before: Arc<State>,
-    /// The replicated state after all commands of the same Raft log entry. Omits the request
-    /// deduplication table.
-    pub state: Arc<State>,
-}
 
 /// The state applied on this node, with its log position.
 #[derive(Clone, Debug)]

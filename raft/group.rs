@@ -151,7 +151,6 @@ impl Group {
             timeouts: Arc::new(config.timeouts()),
             addresses: Addresses::default(),
             demand: Arc::default(),
-            is_at_cpu_limit: Arc::default(),
         };
         let history = Arc::new(History::new());
         let pending = Arc::new(Pending::default());

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -50,8 +49,6 @@ const SNAPSHOT_CHUNK: usize = 256 << 10;
 pub(crate) const MESSAGE_MAX: usize = 32 << 20;
 /// Initial and maximum retry delay for an unreachable peer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// The maximum delay at the CPU limit. A refused connection costs as much as several heartbeats.
-const BACKOFF_AT_CPU_LIMIT: Duration = Duration::from_secs(1);
 
 /// A peer that has been unreachable this long gets heartbeats only after the longest [`BACKOFF`].
 /// Each would open a connection, while the survivors need their CPU time for a takeover.
@@ -85,8 +82,6 @@ pub(crate) struct Network {
     pub(crate) timeouts: Arc<Timeouts>,
     pub(crate) addresses: Addresses,
     pub(crate) demand: Arc<Demand>,
-    /// See [`crate::Group::set_at_cpu_limit`].
-    pub(crate) is_at_cpu_limit: Arc<AtomicBool>,
 }
 
 /// The current address of each member, updated by the membership watcher. RPCs look addresses up
@@ -197,14 +192,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Network {
-    fn longest_backoff(&self) -> Duration {
-        if self.is_at_cpu_limit.load(Ordering::Relaxed) {
-            BACKOFF_AT_CPU_LIMIT
-        } else {
-            BACKOFF.1
-        }
-    }
-
     fn connection(&self, target: NodeId, member: &Member, purpose: Purpose) -> Connection {
         Connection {
             network: self.clone(),
@@ -524,10 +511,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> RpcResult<AppendResult> {
         // openraft proposes one heartbeat interval, but accepts a later response. Without it, no read is confirmed.
         let deadline = self.network.timeouts.heartbeat;
-        if !self
-            .outage
-            .allows_attempt(Instant::now(), self.network.longest_backoff())
-        {
+        if !self.outage.allows_attempt(Instant::now(), BACKOFF.1) {
             return Err(Unreachable::from_string("the peer is down").into());
         }
         let call = async { self.heartbeat(request).await.map(Response::new) };
@@ -640,9 +624,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let network = self.network.clone();
-        Some(Backoff::new((0..).map(move |try_number: u32| {
-            (BACKOFF.0.saturating_mul(1 << try_number.min(10))).min(network.longest_backoff())
+        Some(Backoff::new((0..).map(|try_number: u32| {
+            (BACKOFF.0.saturating_mul(1 << try_number.min(10))).min(BACKOFF.1)
         })))
     }
 }
@@ -669,7 +652,7 @@ fn chunks(vote: Vote, snapshot: Snapshot) -> impl Iterator<Item = proto::Snapsho
 mod tests {
     use std::io;
     use std::path::Path;
-    use std::sync::atomic::AtomicU32;
+    use std::sync::atomic::{AtomicU32, Ordering};
 
     use flotilla_storage::{Identity, Storage};
     use futures_util::FutureExt;
@@ -729,24 +712,12 @@ mod tests {
             timeouts: Arc::new(GroupConfig::new(NodeId(1), "n1:1", folder).timeouts()),
             addresses: Addresses::default(),
             demand: Arc::default(),
-            is_at_cpu_limit: Arc::default(),
         };
         let member = Member {
             address: "n2:1".to_owned(),
             incarnation: 2,
         };
         (network.connection(NodeId(2), &member, purpose), calls)
-    }
-
-    #[tokio::test]
-    async fn backoff_grows_longer_only_at_the_cpu_limit() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (connection, _) =
-            refused_connection(folder.path(), Purpose::Replication, Duration::ZERO);
-        let mut backoff = connection.backoff().expect("a backoff");
-        assert_eq!(backoff.nth(20), Some(Duration::from_millis(250)));
-        (connection.network.is_at_cpu_limit).store(true, Ordering::Relaxed);
-        assert_eq!(backoff.next(), Some(Duration::from_secs(1)));
     }
 
     fn empty_append() -> AppendEntriesRequest<TypeConfig> {

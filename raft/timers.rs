@@ -2,9 +2,8 @@
 //! with the node's other timers.
 //!
 //! While all running members acknowledge in time, the Raft group is steady and the heartbeat interval
-//! doubles. It also does at the CPU limit. Election timeouts do not change.
+//! doubles. Election timeouts do not change.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -12,7 +11,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
 use crate::config::GroupConfig;
-use crate::group::{Core, Group};
+use crate::group::Core;
 use crate::interval::next_aligned_tick;
 use crate::network::sleep_until;
 
@@ -68,14 +67,6 @@ impl Interval {
     }
 }
 
-impl Group {
-    /// Tells a leader whether its process is at its CPU limit. It then keeps the longer heartbeat interval,
-    /// because more heartbeats would only make the acknowledgements later. It also retries a dead member less often.
-    pub fn set_at_cpu_limit(&self, is_at_limit: bool) {
-        (self.core.network.is_at_cpu_limit).store(is_at_limit, Ordering::Relaxed);
-    }
-}
-
 /// Returns how long each other member has been silent. Silence counts from the send time
 /// of the last message that the member acknowledged.
 fn silences(core: &Core) -> Vec<Duration> {
@@ -103,11 +94,7 @@ pub(crate) async fn run(core: &Core) {
         };
         let mut period = None;
         if leads {
-            period = Some(if core.network.is_at_cpu_limit.load(Ordering::Relaxed) {
-                interval.steady
-            } else {
-                interval.next(Instant::now(), &silences(core))
-            });
+            period = Some(interval.next(Instant::now(), &silences(core)));
             if raft.trigger().heartbeat().await.is_err() {
                 return;
             }

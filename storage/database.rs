@@ -357,14 +357,7 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
 fn discard_cache(file: &File) -> io::Result<()> {
     file.sync_data()?;
     #[cfg(target_os = "linux")]
-    {
-        use std::os::fd::AsRawFd as _;
-        #[expect(unsafe_code, reason = "the standard library has no call for it")]
-        // SAFETY: the descriptor is open during the call, which takes no pointers.
-        unsafe {
-            libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED);
-        }
-    }
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
     Ok(())
 }
 

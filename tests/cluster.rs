@@ -75,6 +75,65 @@ impl NodeSpec {
     }
 }
 
+/// The ports of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct Ports {
+    /// For clients and the server API.
+    pub http: u16,
+    /// For media.
+    pub udp: u16,
+    /// For other nodes.
+    pub cluster: u16,
+    /// For the admin API.
+    pub admin: u16,
+}
+
+impl From<u16> for Ports {
+    /// Keeps the distances of the default ports.
+    fn from(http: u16) -> Self {
+        Self {
+            http,
+            udp: http + 2,
+            cluster: http + 10,
+            admin: http + 11,
+        }
+    }
+}
+
+/// Returns the configuration that a client needs of a server. LiveKit reads it too.
+#[must_use]
+pub fn server_config(address: IpAddr, ports: Ports) -> Value {
+    json!({
+        "port": ports.http,
+        "bind_addresses": [address],
+        "keys": { KEY: SECRET },
+        "rtc": { "udp_port": ports.udp, "node_ip": address },
+    })
+}
+
+/// Returns the configuration of a cluster's node, which otherwise has the default settings.
+#[must_use]
+pub fn node_config(
+    id: u64,
+    (address, ports): (IpAddr, Ports),
+    data: &Path,
+    seeds: &[String],
+) -> Value {
+    let cluster_address = format!("{address}:{}", ports.cluster);
+    let mut config = server_config(address, ports);
+    config["admin"] = json!({ "bind": format!("{address}:{}", ports.admin), "token": ADMIN_TOKEN });
+    config["cluster"] = json!({
+        "name": "test",
+        "node_id": id,
+        "data_dir": data,
+        "bind": cluster_address,
+        "advertise": cluster_address,
+        "secret": CLUSTER_SECRET,
+        "seeds": seeds,
+    });
+    config
+}
+
 /// A test node: its `flotilla` process and its listen addresses.
 pub struct Node {
     /// Node id, starting at 1.
@@ -103,46 +162,35 @@ impl Node {
         std::fs::create_dir_all(&home)?;
         // Use the default ports if the node has its own network namespace, because they cannot
         // conflict there.
-        let (port, cluster, admin, udp) = if spec.namespace.is_some() {
-            (7880, 7890, 7891, 7882)
+        let ports = if spec.namespace.is_some() {
+            Ports::from(7880)
         } else {
-            // Version 0.1.0 takes a port for each shard.
-            let udp = free_udp(2)?;
-            (free_tcp()?, free_tcp()?, free_tcp()?, udp)
+            Ports {
+                http: free_tcp()?,
+                udp: free_udp(1)?,
+                cluster: free_tcp()?,
+                admin: free_tcp()?,
+            }
         };
         let address = spec.address;
-        let cluster_address = format!("{address}:{cluster}");
-        let admin_address = format!("{address}:{admin}");
         let config = home.join("flotilla.yaml");
-        let mut text = json!({
-            "port": port,
-            "bind_addresses": [address],
-            "keys": { KEY: SECRET },
-            "region": spec.region,
-            "rtc": { "udp_port": udp, "shards": 2, "node_ip": address },
-            "cluster": {
-                "name": "test",
-                "node_id": id,
-                "data_dir": spec.data.clone().unwrap_or_else(|| home.join("data")),
-                "bind": cluster_address,
-                "advertise": cluster_address,
-                "secret": CLUSTER_SECRET,
-                "seeds": seeds,
-            },
-            // Tests must not depend on the machine's load.
-            "limit": { "shard_load_percent": 0, "commit_delay": "0s" },
-            "admin": { "bind": admin_address, "token": ADMIN_TOKEN },
-        });
-
+        let data = spec.data.clone().unwrap_or_else(|| home.join("data"));
+        let mut text = node_config(id, (address, ports), &data, seeds);
+        // Tests must not depend on the machine's load.
+        let limit = json!({ "shard_load_percent": 0, "commit_delay": "0s" });
+        merge(
+            &mut text,
+            &json!({ "region": spec.region, "rtc": { "shards": 2 }, "limit": limit }),
+        );
         merge(&mut text, settings);
         std::fs::write(&config, serde_json::to_vec_pretty(&text)?)?;
         Ok(Self {
             id,
-            url: format!("http://{address}:{port}"),
-            udp_port: udp,
+            url: format!("http://{address}:{}", ports.http),
+            udp_port: ports.udp,
             spec,
-            cluster_address,
-            admin_address,
+            cluster_address: format!("{address}:{}", ports.cluster),
+            admin_address: format!("{address}:{}", ports.admin),
             config,
             log: home.join("log.txt"),
             process: None,

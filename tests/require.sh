@@ -26,6 +26,8 @@ for tool; do
   rust)
     at_least Rust "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)" https://rustup.rs cargo --version
     command -v cc >/dev/null || fail "a C compiler is required (Debian: apt install build-essential; macOS: xcode-select --install)"
+    # The image is built with the CMake of Debian 12.
+    at_least CMake 3.25 https://cmake.org/download cmake --version
     ;;
   node)
     at_least Node.js 26 https://nodejs.org node --version || continue

@@ -7,6 +7,7 @@
 #   setup.sh long     additional Debian packages, OkHttp, an S3 server and applications for `make test-long`; needs root and micromamba
 #   setup.sh deploy   Debian packages and the Python SDK for `make deploy-check`; needs root if one is missing
 #   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
+#   setup.sh lint     Ruff and Biome inside the repository, and ShellCheck; needs root if that is missing
 #   setup.sh release  cargo-deny for `make release`; needs micromamba
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -126,7 +127,18 @@ install_applications() {
   npm_install "$js/element-call"
 }
 
-for part in "${@:?name python, sdks, system, long, deploy, bench or release}"; do
+install_linters() {
+  local folder=tests/lint
+  install_packages shellcheck:shellcheck
+  npm_install "$folder"
+  cmp -s "$folder/requirements.txt" "$folder/.venv/installed" && return
+  echo "installing $(xargs <"$folder/requirements.txt") into $folder/.venv"
+  "$interpreter" -m venv --clear "$folder/.venv"
+  "$folder/.venv/bin/python" -m pip install --quiet --disable-pip-version-check -r "$folder/requirements.txt"
+  cp "$folder/requirements.txt" "$folder/.venv/installed"
+}
+
+for part in "${@:?name python, sdks, system, long, deploy, bench, lint or release}"; do
   case $part in
   python) install_python_sdk ;;
   sdks)
@@ -136,7 +148,7 @@ for part in "${@:?name python, sdks, system, long, deploy, bench or release}"; d
   system)
     install_packages chromium:chromium firefox-esr:firefox-esr openssl:openssl certutil:libnss3-tools \
       ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps curl:curl \
-      redis-server:redis-server prometheus:prometheus
+      redis-server:redis-server prometheus:prometheus shellcheck:shellcheck
     ;;
   long)
     # Firefox decodes H.264 with the libraries of FFmpeg.
@@ -153,6 +165,7 @@ for part in "${@:?name python, sdks, system, long, deploy, bench or release}"; d
     install_python_sdk
     ;;
   bench) install_packages etcd:etcd-server ethtool:ethtool haproxy:haproxy redis-server:redis-server ;;
+  lint) install_linters ;;
   release) install_from_conda_forge cargo-deny 0.19.0 ;;
   *) echo "error: unknown part: $part" >&2 && exit 2 ;;
   esac

@@ -25,6 +25,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/interop/go/go.mod
+          cache-dependency-path: tests/interop/go/go.sum
       - run: rustup toolchain install 1.100 --profile minimal --component clippy,rustfmt && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: make lint

@@ -75,6 +75,28 @@ impl Kind {
     }
 }
 
+/// What a client does in the call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Role {
+    /// It publishes media, and sends and reads messages.
+    Speaker,
+    /// A hidden participant that only sends and reads messages.
+    Hidden,
+    /// A viewer that only reads messages.
+    Viewer,
+}
+
+impl Role {
+    /// Returns the grants that its token has beyond the join.
+    pub(crate) fn grants(self) -> serde_json::Value {
+        match self {
+            Self::Speaker => json!({}),
+            Self::Hidden => json!({ "hidden": true }),
+            Self::Viewer => json!({ "canPublish": false }),
+        }
+    }
+}
+
 /// The kind of a media stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -156,6 +178,7 @@ pub(crate) struct Observations {
 pub(crate) struct Agent {
     pub(crate) index: usize,
     pub(crate) kind: Kind,
+    pub(crate) role: Role,
     pub(crate) identity: String,
     seen: Arc<Mutex<Observations>>,
     stdin: ChildStdin,
@@ -168,7 +191,7 @@ impl Agent {
     pub(crate) async fn start(
         names: Names,
         index: usize,
-        kind: Kind,
+        (kind, role): (Kind, Role),
         identity: String,
         folder: &Path,
     ) -> Result<Self> {
@@ -212,6 +235,7 @@ impl Agent {
         let agent = Self {
             index,
             kind,
+            role,
             identity,
             seen,
             stdin,
@@ -232,10 +256,13 @@ impl Agent {
         pause_ms: u64,
     ) -> Result<()> {
         let requested = now_ms();
-        self.send(
-            &json!({ "do": "join", "url": url, "token": token, "hears": publishers, "pause": pause_ms }),
-        )
-        .await?;
+        let command = if self.role == Role::Speaker {
+            json!({ "do": "join", "url": url, "token": token, "hears": publishers, "pause": pause_ms })
+        } else {
+            let topic = (self.role == Role::Hidden).then(|| format!("count:{}", self.identity));
+            json!({ "do": "join_unlisted", "url": url, "token": token, "topic": topic, "pause": pause_ms })
+        };
+        self.send(&command).await?;
         let event = self
             .wait_for(
                 requested,

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::agents::{Event, Kind, Media, Observations};
+use super::agents::{Event, Kind, Media, Observations, Role, TimedMessage};
+use super::backend;
 use crate::balancer::{ConnectAttempt, RequestKind};
 use crate::clock::Ms;
 
@@ -14,6 +15,7 @@ pub(crate) struct Client {
     pub(crate) index: usize,
     pub(crate) identity: String,
     pub(crate) kind: Kind,
+    pub(crate) role: Role,
     pub(crate) home: u64,
     /// Publishers that the client subscribes to, or `None` for all.
     pub(crate) publishers: Option<Vec<String>>,
@@ -107,11 +109,12 @@ pub(crate) struct Counts {
     pub(crate) full_reconnects: usize,
     pub(crate) messages_duplicated: usize,
     pub(crate) messages_lost: usize,
+    pub(crate) messages_reordered: usize,
     pub(crate) messages_refused: usize,
 }
 
 impl Counts {
-    pub(crate) fn named(&self) -> [(&'static str, usize); 11] {
+    pub(crate) fn named(&self) -> [(&'static str, usize); 12] {
         [
             ("participants lost", self.participants_lost),
             ("tracks lost", self.tracks_lost),
@@ -123,6 +126,7 @@ impl Counts {
             ("full reconnects", self.full_reconnects),
             ("messages duplicated", self.messages_duplicated),
             ("messages lost", self.messages_lost),
+            ("messages reordered", self.messages_reordered),
             ("messages refused", self.messages_refused),
         ]
     }
@@ -138,6 +142,7 @@ impl Counts {
         self.full_reconnects += other.full_reconnects;
         self.messages_duplicated += other.messages_duplicated;
         self.messages_lost += other.messages_lost;
+        self.messages_reordered += other.messages_reordered;
         self.messages_refused += other.messages_refused;
     }
 
@@ -163,6 +168,8 @@ pub(crate) struct Window {
     pub(crate) attempts: Vec<ConnectAttempt>,
     /// Participant identities that the cluster lists at the end of the measurement.
     pub(crate) listed: Vec<String>,
+    /// The messages of the `SendData` calls that succeeded.
+    pub(crate) from_backend: Vec<TimedMessage>,
 }
 
 /// Measurements of one client's reconnection.
@@ -226,7 +233,7 @@ pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
             let subscribed = to.publishers.as_ref();
             let is_subscribed =
                 subscribed.is_none_or(|publishers| publishers.contains(&from.identity));
-            if is_subscribed {
+            if is_subscribed && [from.role, to.role] == [Role::Speaker; 2] {
                 for media in Media::ALL {
                     let gap = gap_of(window, from, to, media);
                     counts.tracks_lost += usize::from(gap.open);
@@ -235,10 +242,21 @@ pub(crate) fn analyze(window: &Window, clients: &[Client]) -> Analysis {
                     gaps.push(gap);
                 }
             }
-            count_messages(window, from, to, &mut counts, [&mut lost, &mut repeated]);
+            let sender = Sender {
+                name: &from.identity,
+                sent: &from.seen.sent,
+                shows_numbers: from.role == Role::Speaker,
+            };
+            count_messages(window, &sender, to, &mut counts, [&mut lost, &mut repeated]);
         }
+        let sender = Sender {
+            name: backend::NAME,
+            sent: &window.from_backend,
+            shows_numbers: false,
+        };
+        count_messages(window, &sender, to, &mut counts, [&mut lost, &mut repeated]);
         count_events(window, to, &mut counts);
-        let listed = window.listed.contains(&to.identity);
+        let listed = to.role == Role::Viewer || window.listed.contains(&to.identity);
         counts.participants_lost += usize::from(!listed);
     }
     counts.full_reconnects = window
@@ -352,28 +370,58 @@ fn count_events(window: &Window, client: &Client, counts: &mut Counts) {
     counts.messages_refused += client.seen.unsent.len();
 }
 
-/// Counts lost and duplicate messages from one client to another.
+/// A client or the backend, with the messages that it has sent.
+struct Sender<'a> {
+    name: &'a str,
+    sent: &'a [TimedMessage],
+    /// Whether an SDK can drop a repeat of them.
+    shows_numbers: bool,
+}
+
+/// Counts the lost, duplicate and reordered messages from one sender to one client.
 fn count_messages(
     window: &Window,
-    from: &Client,
+    from: &Sender<'_>,
     to: &Client,
     counts: &mut Counts,
     [lost, repeated]: [&mut Vec<SentMessage>; 2],
 ) {
-    let mut arrivals: BTreeMap<u64, Vec<Ms>> = BTreeMap::new();
-    for message in to.seen.received.get(&from.identity).into_iter().flatten() {
-        let times = arrivals.entry(message.number).or_default();
+    // The place and the times of each message's arrivals.
+    let mut arrivals: BTreeMap<u64, (usize, Vec<Ms>)> = BTreeMap::new();
+    for (place, message) in to
+        .seen
+        .received
+        .get(from.name)
+        .into_iter()
+        .flatten()
+        .enumerate()
+    {
+        let (_, times) = arrivals
+            .entry(message.number)
+            .or_insert((place, Vec::new()));
         times.push(message.at - window.fault);
     }
-    for message in &from.seen.sent {
+    // A viewer resumes with a new association, which cannot tell what the old one has delivered.
+    let has_resumed = to
+        .seen
+        .events
+        .iter()
+        .any(|event| event.name == "reconnecting");
+    let may_repeat = to.role == Role::Viewer && has_resumed && !from.shows_numbers;
+    let mut last_place = None;
+    for message in from.sent {
         if message.at < window.fault - IN_FLIGHT_MARGIN
             || message.at > window.end - IN_FLIGHT_MARGIN
         {
             continue;
         }
-        let arrived_ms = arrivals.get(&message.number).map_or(&[][..], Vec::as_slice);
+        let arrival = arrivals.get(&message.number);
+        if let Some((place, _)) = arrival {
+            counts.messages_reordered += usize::from(last_place.replace(place) > Some(place));
+        }
+        let arrived_ms = arrival.map_or(&[][..], |(_, times)| times);
         let record = || SentMessage {
-            from: from.identity.clone(),
+            from: from.name.to_owned(),
             to: to.identity.clone(),
             number: message.number,
             sent_ms: message.at - window.fault,
@@ -385,6 +433,7 @@ fn count_messages(
                 lost.push(record());
             }
             1 => {}
+            _ if may_repeat => {}
             more => {
                 counts.messages_duplicated += more - 1;
                 repeated.push(record());

@@ -180,7 +180,7 @@ impl Report {
                 }
                 if !wire.passed() {
                     found.push(format!(
-                        "{name}: on the wire {} indices reused, {} packets of a previous home",
+                        "{name}: on the wire {} nonces reused, {} packets of a previous home",
                         wire.index_reused, wire.older_after_newer
                     ));
                     found.extend(
@@ -330,7 +330,7 @@ pub(crate) fn print(report: &Report) {
         match &section.wire {
             None => print_line("  nothing was captured"),
             Some(wire) => print_line(&format!(
-                "  on the wire: {} packets, {} keys, {} addresses continued a key, {} moves, {} packets on proxied paths; {} indices reused, {} packets of a previous home, {} whose handshake was not seen, {} reports unread",
+                "  on the wire: {} packets, {} keys, {} addresses continued a key, {} moves, {} packets on proxied paths; {} nonces reused, {} packets of a previous home, {} whose handshake was not seen, {} reports unread",
                 wire.packets,
                 wire.generations,
                 wire.continued,

@@ -14,10 +14,10 @@ use super::detection;
 use super::faults::Fault;
 use super::report::{self, Report, Round};
 use super::testbed::{MEDIA_TIMEOUT, PRE_FAULT_WINDOW, Testbed, specs};
-use crate::clock::now_ms;
+use crate::clock::{now_ms, wall_ms};
 use crate::lab::{NODES, Names, Network, node_address};
 use crate::wire::capture::{Capture, Reader};
-use crate::wire::checker::{Findings, WireChecker};
+use crate::wire::checker::{CutOff, Findings, WireChecker};
 use crate::{Validity, print_line};
 
 /// Injects and measures all configured faults. Runs inside the network namespaces.
@@ -79,17 +79,25 @@ impl Testbed {
             };
             self.rejoin_all().await?;
             let mut rounds = Vec::new();
+            let mut cuts = Vec::new();
             for (number, silence) in (0..options.rounds).zip(options.silence.iter().cycle()) {
+                let began = wall_ms(now_ms()) / 1e3;
                 let round = self
                     .round(*fault, number, Duration::from_secs(*silence))
                     .await?;
+                if let (Some(node), Fault::Freeze | Fault::CutNode | Fault::CutLink) =
+                    (round.hit, fault)
+                {
+                    let during = began..=wall_ms(now_ms()) / 1e3;
+                    cuts.push(CutOff { node, during });
+                }
                 report::print_round(fault.name(), &round);
                 round.write(out, &format!("failover-{}-{number}", fault.name()))?;
                 rounds.push(round);
                 options.path.map_or(Ok(()), |path| path.confirm(self))?;
             }
             let wire = capture
-                .map(|capture| check_capture(capture, out))
+                .map(|capture| check_capture(capture, &cuts, out))
                 .transpose()?;
             report.add(fault.name(), rounds, wire);
         }
@@ -195,14 +203,18 @@ impl Testbed {
 }
 
 /// Stops a capture and checks its packets. Saves the file to `out` only if there is a violation.
-pub(crate) fn check_capture(capture: Capture, out: Option<&Path>) -> Result<Findings> {
+pub(crate) fn check_capture(
+    capture: Capture,
+    cuts: &[CutOff],
+    out: Option<&Path>,
+) -> Result<Findings> {
     let file = capture.stop()?;
     let mut reader = Reader::open(&file)?;
     let mut checker = WireChecker::new(|address| (1..=NODES).any(|id| node_address(id) == address));
     while let Some(datagram) = reader.next()? {
         checker.handle(&datagram);
     }
-    let findings = checker.findings();
+    let findings = checker.findings().with_faults(cuts);
     if let (false, Some(out)) = (findings.passed(), out) {
         std::fs::copy(&file, out.join(file.file_name().context("a file")?))?;
     }

@@ -12,10 +12,11 @@ use anyhow::{Context, Result, bail};
 use futures_util::future::join_all;
 use serde_json::json;
 use tempfile::TempDir;
-use testkit::cluster::{Cluster, NodeSpec, spread, wait};
+use testkit::cluster::{Cluster, NodeSpec, merge, spread, wait};
 use testkit::token;
 
-use super::agents::{Agent, Kind, Media};
+use super::agents::{Agent, Kind, Media, Role};
+use super::backend::Backend;
 use super::checker::{Analysis, Client, FaultScope, Window, analyze};
 use super::firewall::MediaPath;
 use super::report::{self, Baseline, Report};
@@ -61,11 +62,17 @@ pub(crate) struct ClientMix {
     pub(crate) subscriptions: usize,
     /// Milliseconds between two messages of a client.
     pub(crate) pause_ms: u64,
+    /// Whether a hidden participant, a viewer and a backend take part too.
+    pub(crate) has_unlisted: bool,
 }
 
 impl ClientMix {
     /// Returns the total number of clients.
     pub(crate) fn clients(self) -> usize {
+        self.speakers() + 2 * usize::from(self.has_unlisted)
+    }
+
+    fn speakers(self) -> usize {
         self.python + self.node + self.chromium + self.firefox + self.agents + self.swift
     }
 }
@@ -103,6 +110,7 @@ pub(crate) struct Testbed {
     /// With colocation, each identity's home before the fault.
     pub(super) placed: Vec<(String, u64)>,
     client_mix: ClientMix,
+    backend: Backend,
     pub(crate) folder: TempDir,
 }
 
@@ -129,11 +137,14 @@ impl Testbed {
         let settings = path.map_or(Ok(json!({})), |path| {
             path.settings(&mut specs, folder.path())
         })?;
-        let settings = if colocates {
+        let mut settings = if colocates {
             settings
         } else {
             spread(settings)
         };
+        if client_mix.has_unlisted {
+            merge(&mut settings, &json!({ "room": { "audience_after": 1 } }));
+        }
         let cluster = tokio::task::block_in_place(|| Cluster::start_at(&specs, &settings))?;
         let homes = (1..=NODES).cycle().take(client_mix.clients()).collect();
         let mut testbed = Self::with_cluster((cluster, folder), client_mix, names, homes).await?;
@@ -170,7 +181,19 @@ impl Testbed {
         let mut agents = Vec::new();
         for (index, (kind, number)) in kinds.into_iter().enumerate() {
             let identity = format!("{}-{}", kind.name(), number + 1);
+            let kind = (kind, Role::Speaker);
             agents.push(Agent::start(names, index, kind, identity, folder.path()).await?);
+        }
+        let mut backend = Backend::default();
+        if client_mix.has_unlisted {
+            for (role, identity) in [(Role::Hidden, "hidden"), (Role::Viewer, "viewer")] {
+                let kind = (Kind::Python, role);
+                agents.push(
+                    Agent::start(names, agents.len(), kind, identity.into(), folder.path()).await?,
+                );
+            }
+            let urls: Vec<_> = cluster.nodes.iter().map(|node| node.url.clone()).collect();
+            backend = Backend::start(&urls, Duration::from_millis(client_mix.pause_ms));
         }
         Ok(Self {
             cluster,
@@ -180,6 +203,7 @@ impl Testbed {
             agents,
             homes,
             client_mix,
+            backend,
             colocates: false,
             placed: Vec::new(),
             folder,
@@ -191,6 +215,7 @@ impl Testbed {
         for agent in &self.agents {
             agent.discard_before(from);
         }
+        self.backend.sent().retain(|message| message.at >= from);
     }
 
     /// Waits for recovery from a fault injected at `at` and healed at `healed`. Then analyzes the
@@ -254,6 +279,7 @@ impl Testbed {
                 index: agent.index,
                 identity: agent.identity.clone(),
                 kind: agent.kind,
+                role: agent.role,
                 home: self
                     .placed
                     .iter()
@@ -272,6 +298,7 @@ impl Testbed {
                 .served()
                 .map(|served| served.into_iter().map(|(identity, _)| identity).collect())
                 .unwrap_or_default(),
+            from_backend: self.backend.sent().clone(),
         };
         analyze(&window, &clients)
     }
@@ -345,6 +372,12 @@ impl Testbed {
     }
 
     async fn join(&mut self, which: &[bool]) -> Result<()> {
+        // A room's first participant is never a viewer.
+        self.join_of(which, |role| role != Role::Viewer).await?;
+        self.join_of(which, |role| role == Role::Viewer).await
+    }
+
+    async fn join_of(&mut self, which: &[bool], has_turn: impl Fn(Role) -> bool) -> Result<()> {
         let publishers: Vec<_> = (0..self.agents.len())
             .map(|index| self.publishers(index))
             .collect();
@@ -354,12 +387,12 @@ impl Testbed {
         let joining = self
             .agents
             .iter_mut()
-            .filter(|agent| which[agent.index])
+            .filter(|agent| which[agent.index] && has_turn(agent.role))
             .map(async |agent| {
                 agent.leave().await?;
                 balancer.set_preferred(agent.index, homes[agent.index]);
                 let url = format!("http://{SWITCH_ADDRESS}:{}", balancer.port(agent.index));
-                let token = token::join(ROOM, &agent.identity, &json!({}));
+                let token = token::join(ROOM, &agent.identity, &agent.role.grants());
                 agent
                     .join(&url, &token, publishers[agent.index].as_deref(), pause_ms)
                     .await
@@ -371,7 +404,7 @@ impl Testbed {
     /// clients `index + 1`, `index + 2` and so on, wrapping around. Every publisher thus has a
     /// subscriber.
     fn publishers(&self, index: usize) -> Option<Vec<String>> {
-        let count = self.agents.len();
+        let count = self.client_mix.speakers();
         (self.client_mix.subscriptions > 0 && self.client_mix.subscriptions < count - 1).then(
             || {
                 (1..=self.client_mix.subscriptions)
@@ -385,14 +418,15 @@ impl Testbed {
     pub(crate) fn silent(&self) -> Vec<(String, String)> {
         let now = now_ms();
         let mut found = Vec::new();
-        for to in &self.agents {
+        let speakers = &self.agents[..self.client_mix.speakers()];
+        for to in speakers {
             let publishers = self.publishers(to.index);
             let is_subscribed = |from: &Agent| {
                 publishers
                     .as_ref()
                     .is_none_or(|publishers| publishers.contains(&from.identity))
             };
-            let others = self.agents.iter().filter(|from| from.index != to.index);
+            let others = speakers.iter().filter(|from| from.index != to.index);
             for from in others.filter(|from| is_subscribed(from)) {
                 let is_silent = to.with(|seen| {
                     Media::ALL.iter().any(|media| {

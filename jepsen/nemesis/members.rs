@@ -38,7 +38,7 @@ pub(super) fn undo(undo: Undo, world: &mut World) -> Result<Option<String>> {
         Undo::ExpectEmpty(id) => {
             let count = world.participants_of(id)?;
             ensure!(count == 0, "node {id} still serves {count} participants");
-            Ok(None)
+            Ok(Some(format!("node {id} has drained itself")))
         }
         Undo::Rejoin(id) => {
             rejoin(world, id)?;

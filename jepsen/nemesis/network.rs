@@ -18,14 +18,22 @@ const MS: u64 = 1_000_000;
 /// Injects a network fault.
 pub(super) fn inject(
     class: FaultClass,
-    world: &World,
+    world: &mut World,
     target: u64,
     rng: &mut Rng,
 ) -> Result<Injected> {
     let (pairs, hit, description) = affected_links(class, world, target, rng)?;
     let mut injected = Injected::of(hit, description);
+    match class {
+        FaultClass::NodeLoss => _ = world.lossy.insert(target),
+        FaultClass::Loss | FaultClass::Corruption => world.lossy = world.ids().collect(),
+        _ => {}
+    }
     // No room moves to a node that was sick a short time ago, so that rooms do not move back and forth.
-    if class == FaultClass::NodeLoss && world.has_healthy_peer(target)? {
+    if class == FaultClass::NodeLoss
+        && world.ids().any(|id| !world.lossy.contains(&id))
+        && world.participants_of(target)? > 0
+    {
         injected.undo.push(super::Undo::ExpectEmpty(target));
     }
     if class == FaultClass::Flapping {

@@ -171,10 +171,11 @@ pub(super) fn starve_cpu(world: &World, target: u64, rng: &mut Rng) -> Result<In
     Ok(Injected::of(vec![target], description).with_guard(limit_cpu(world, target, quota)?))
 }
 
-/// Limits the other nodes to the CPU time that they use, and kills `target`. Healing restarts it.
+/// Leaves the other nodes the spare CPU time of half a core at 60 % load, and kills `target`. Healing restarts it.
 pub(super) fn kill_when_full(world: &mut World, target: u64) -> Result<Injected> {
     /// The measurement takes 20 periods of the quota.
     const PERIODS: u32 = 20;
+    const SPARE: Duration = Duration::from_millis(10);
     let others: Vec<u64> = world.ids().filter(|id| *id != target).collect();
     let times = || -> Result<Vec<Duration>> {
         others
@@ -186,10 +187,7 @@ pub(super) fn kill_when_full(world: &mut World, target: u64) -> Result<Injected>
     std::thread::sleep(PERIODS * Duration::from_millis(50));
     let mut groups = Vec::new();
     for ((id, before), after) in others.iter().zip(before).zip(times()?) {
-        // The kernel allows no quota below 1 ms.
-        let quota = (after.saturating_sub(before) / PERIODS)
-            .as_micros()
-            .max(1000);
+        let quota = (after.saturating_sub(before) / PERIODS + SPARE).as_micros();
         groups.push(limit_cpu(world, *id, u64::try_from(quota)?)?);
     }
     Ok(kill(world, target)?.with_guard(groups))

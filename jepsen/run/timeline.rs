@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::{Kind, Operation};
 use crate::nemesis::{FaultClass, Role};
+use crate::wire::checker::CutOff;
 
 /// Result of a fault injection.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -38,6 +39,29 @@ pub(crate) struct Fault {
 }
 
 impl Fault {
+    /// Returns the nodes that this fault may have kept from the others.
+    pub(crate) fn cut_offs(&self) -> impl Iterator<Item = CutOff> {
+        let is_orderly = matches!(
+            self.class,
+            FaultClass::Drain | FaultClass::LeaderTransfer | FaultClass::RollingRestart
+        );
+        let affects_all = matches!(
+            self.class,
+            FaultClass::Ring
+                | FaultClass::Bridge
+                | FaultClass::Delay
+                | FaultClass::Jitter
+                | FaultClass::Loss
+                | FaultClass::Corruption
+        );
+        (1..=u64::from(u8::MAX))
+            .filter(move |node| !is_orderly && (affects_all || self.hit.contains(node)))
+            .map(|node| CutOff {
+                node,
+                during: self.at as f64 / 1e9..=self.recovered as f64 / 1e9,
+            })
+    }
+
     /// Returns the longest interval without an acknowledged write at any node, from injection to
     /// recovery.
     pub(crate) fn unavailable_ns(&self, operations: &[Operation]) -> u64 {

@@ -25,7 +25,7 @@ use crate::check::sets::{self, Scan};
 use crate::check::{CheckResult, data};
 use crate::history::{History, Operation};
 use crate::nemesis::FaultClass;
-use crate::wire::checker::{Findings, WireChecker};
+use crate::wire::checker::{CutOff, Findings, WireChecker};
 use crate::workers::registers::{self, Registers};
 use crate::workers::stream::{self, ProbeConfig, ProbeResult, Progress};
 use crate::workers::{WorkerContext, churn, revoke, watch};
@@ -96,12 +96,15 @@ impl Workload {
         let seed = plan.seed;
         let urls = world.urls();
         let tap = world.control.tap();
+        // The faults' times count from the history's start.
+        let origin = crate::clock::now_ms() / 1e3 - history.now() as f64 / 1e9;
         let wire = std::thread::Builder::new()
             .name("wire".to_owned())
             .spawn(move || {
                 let mut checker = WireChecker::new(|address| address.octets()[3] < 100);
                 let mut lines = String::new();
-                for datagram in tap {
+                for mut datagram in tap {
+                    datagram.at -= origin;
                     checker.handle(&datagram);
                     let _ = writeln!(lines, "{datagram}");
                 }
@@ -277,7 +280,7 @@ impl Observations {
             data::check(&received, &power, &self.unread),
             revocation::check(operations, &self.forwarded, &cuts),
             leak::check(&self.before, &self.after),
-            self.wire(),
+            self.wire(faults),
             media::check_silence(&streams, &outages),
         ];
         if let Some(left) = &self.left {
@@ -286,9 +289,10 @@ impl Observations {
         results
     }
 
-    fn wire(&self) -> CheckResult {
+    fn wire(&self, faults: &[Fault]) -> CheckResult {
         let mut result = CheckResult::new("wire");
-        let found = &self.wire;
+        let cuts: Vec<CutOff> = faults.iter().flat_map(Fault::cut_offs).collect();
+        let found = self.wire.clone().with_faults(&cuts);
         result.summary = format!(
             "{} protected packets, {} handshakes, {} connections that moved with their keys, {} moves",
             found.packets, found.generations, found.continued, found.moves
@@ -333,6 +337,14 @@ impl Observations {
             fault.outcome == Installation::Installed
                 && matches!(fault.class, FaultClass::Kill | FaultClass::Drain)
         });
+        let is_loss = |fault: &&Fault| fault.class == FaultClass::NodeLoss;
+        if faults.iter().any(|fault| is_loss(&fault)) {
+            let drains = faults
+                .iter()
+                .filter(is_loss)
+                .filter(|fault| !fault.remarks.is_empty());
+            requirements.push(requirement("drains of a sick node", 1, drains.count()));
+        }
         if moves_participants {
             requirements.push(requirement("sessions resumed", 1, resumes as usize));
         }

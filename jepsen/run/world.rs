@@ -3,6 +3,7 @@
 //! Each node is a `flotilla` process in its own network namespace. An `LD_PRELOAD` shim injects
 //! clock and disk faults. A node's data is on a separate ext4 image if the machine supports that.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,6 +32,8 @@ pub(crate) const CLIENTS: usize = 140;
 pub(crate) struct World {
     pub(crate) cluster: Cluster,
     pub(crate) control: Control,
+    /// The nodes whose links have lost packets in a fault. They may count as full for minutes afterwards.
+    pub(crate) lossy: BTreeSet<u64>,
     names: Names,
     count: u64,
     pages: Vec<Arc<Page>>,
@@ -104,6 +107,7 @@ impl World {
         Ok(Self {
             cluster,
             control: emulator.control(),
+            lossy: BTreeSet::new(),
             names,
             count,
             pages,
@@ -275,19 +279,6 @@ impl World {
         let node = nodes.iter().find(|node| node["id"] == id);
         node.and_then(|node| node["participants"].as_u64())
             .context("the node's participants")
-    }
-
-    /// Returns whether another node than `id` neither is sick nor was a short time ago.
-    pub(crate) fn has_healthy_peer(&self, id: u64) -> Result<bool> {
-        let status = self.admin_elsewhere(id, &["status"])?;
-        let nodes = status["nodes"].as_array().context("a list")?;
-        for peer in nodes.iter().filter(|node| node["node"] != id) {
-            let cause = peer["pressure"]["cause"].as_str();
-            if cause.context("the cause of a node's pressure")? != "packet_loss" {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// Picks a random node with `role`, or any node if none has it.

@@ -1,4 +1,4 @@
-//! Checks two takeover invariants on captured packets, in capture order.
+//! Checks three takeover invariants on captured packets, in capture order.
 //!
 //! **No SRTP index reuse.** Two different packets must not share the same keys, SSRC and index (RFC
 //! 3711 §9.1). The checker estimates RTP indices as a receiver does (§3.3.1).
@@ -6,6 +6,9 @@
 //! Each DTLS handshake starts a new key generation. A client may also change its address without a
 //! handshake. The checker then finds the generation from the RTP streams that continue at the new
 //! address. If no stream continues, it checks RTP per client and RTCP per address.
+//!
+//! **No DTLS nonce reuse.** Two different records must not share a key and an explicit nonce (RFC 5288 §3).
+//! Nodes choose those nonces at random, so the check covers all keys of a client together.
 //!
 //! **A previous home stops sending.** The checker treats the node that sends SRTP to a client as
 //! that client's home. Once another node starts sending, the previous home must stop. It may send
@@ -19,10 +22,12 @@
 //! A home that is cut off from other nodes cannot know of that nomination. It may send until its
 //! client restarts ICE, or stops sending to it. If the client's WebSocket ends on another node, that
 //! home cannot know of the resume either. It may then send until the client stops sending to it.
+//! Both apply only during a [`CutOff`] that the run has injected.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::ops::RangeInclusive;
 
 use serde::Serialize;
 
@@ -65,17 +70,46 @@ pub(crate) struct Findings {
     pub(crate) proxied: u64,
     /// Number of times that a client's home changed.
     pub(crate) moves: u64,
+    /// Number of SRTP indices and DTLS nonces that protect a second packet.
     pub(crate) index_reused: u64,
     pub(crate) older_after_newer: u64,
     /// Descriptions of the first violations.
     pub(crate) violations: Vec<String>,
+    /// The sender and time of each packet that is allowed only if its sender was cut off.
+    #[serde(skip)]
+    unaware: Vec<(u64, f64)>,
+}
+
+/// A time in which a fault may have kept a node from the others, in seconds of the capture's clock.
+pub(crate) struct CutOff {
+    pub(crate) node: u64,
+    pub(crate) during: RangeInclusive<f64>,
 }
 
 impl Findings {
+    /// Completes the check. A previous home that has sent outside these times is a violation.
+    pub(crate) fn with_faults(mut self, faults: &[CutOff]) -> Self {
+        for (node, at) in std::mem::take(&mut self.unaware) {
+            if !(faults.iter()).any(|fault| fault.node == node && fault.during.contains(&at)) {
+                self.older_after_newer += 1;
+                self.add_violation(format!(
+                    "{at:.3}: node {node} was not cut off, but sent after the new home"
+                ));
+            }
+        }
+        self
+    }
+
+    fn add_violation(&mut self, violation: String) {
+        if self.violations.len() < LISTED_MAX {
+            self.violations.push(violation);
+        }
+    }
+
     /// Returns true if no SRTP index was reused and no previous home sent packets after the new
     /// home.
     pub(crate) fn passed(&self) -> bool {
-        self.index_reused == 0 && self.older_after_newer == 0
+        self.index_reused == 0 && self.older_after_newer == 0 && self.unaware.is_empty()
     }
 }
 
@@ -126,6 +160,8 @@ pub(crate) struct WireChecker {
     /// Hash of the packet sent with each SRTP index. A repeated index with the same hash is a
     /// retransmission; a different hash means nonce reuse.
     digests: HashMap<(Generation, Stream, u64), u64>,
+    /// Hash of the record that each client got with each DTLS nonce.
+    nonces: HashMap<(Ipv4Addr, [u8; 8]), u64>,
     /// Unanswered ICE checks, each with its ufrag and its position in the capture.
     unanswered: HashMap<(SocketAddrV4, [u8; 12]), (String, u64)>,
     /// The ICE sessions between a client's and a node's address.
@@ -180,6 +216,7 @@ impl WireChecker {
             last_seen: HashMap::new(),
             highest: HashMap::new(),
             digests: HashMap::new(),
+            nonces: HashMap::new(),
             unanswered: HashMap::new(),
             sessions: HashMap::new(),
             answered: HashMap::new(),
@@ -229,6 +266,7 @@ impl WireChecker {
     }
 
     fn record(&mut self, datagram: &Datagram, record: Option<u64>) {
+        self.check_nonces(datagram);
         let path = (datagram.mac, *datagram.to.ip());
         if let Some(record) = record {
             let highest = self.records.entry(datagram.to).or_insert(record);
@@ -475,10 +513,22 @@ impl WireChecker {
         let before = self.digests.insert((generation, stream, index), digest);
         if before.is_some_and(|before| before != digest) {
             self.findings.index_reused += 1;
-            self.add_violation(format!(
+            self.findings.add_violation(format!(
                 "{:.3} {} -> {}: {stream:?} index {index} protects a second packet",
                 datagram.at, datagram.from, datagram.to
             ));
+        }
+    }
+
+    fn check_nonces(&mut self, datagram: &Datagram) {
+        for (nonce, digest) in datagram.dtls_nonces() {
+            let before = self.nonces.insert((*datagram.to.ip(), nonce), digest);
+            if before.is_some_and(|before| before != digest) {
+                self.findings.index_reused += 1;
+                self.findings.add_violation(format!(
+                    "{datagram}: nonce {nonce:02x?} protects a second record"
+                ));
+            }
         }
     }
 
@@ -585,7 +635,10 @@ impl WireChecker {
                     .is_some_and(|at| datagram.at < at + FENCE_SECONDS);
                 let is_unaware = self.unresumed.contains(&client)
                     || self.forwarded.contains(&(datagram.mac, client));
-                if !is_contacted || !is_unaware {
+                if is_contacted && is_unaware {
+                    let node = datagram.from.ip().octets()[3].into();
+                    self.findings.unaware.push((node, datagram.at));
+                } else {
                     self.report_stale_home(datagram);
                 }
                 return;
@@ -602,21 +655,16 @@ impl WireChecker {
             && !std::mem::replace(reported, true)
         {
             let events: Vec<String> = trace.iter().cloned().collect();
-            self.add_violation(format!("preceding events: {}", events.join("; ")));
+            self.findings
+                .add_violation(format!("preceding events: {}", events.join("; ")));
         }
-        self.add_violation(format!(
+        self.findings.add_violation(format!(
             "{:.3} {} -> {}: a previous home sent after the new home, {:?}",
             datagram.at,
             datagram.from,
             datagram.to,
             datagram.classify()
         ));
-    }
-
-    fn add_violation(&mut self, violation: String) {
-        if self.findings.violations.len() < LISTED_MAX {
-            self.findings.violations.push(violation);
-        }
     }
 }
 

@@ -91,6 +91,27 @@ impl Datagram {
         Some(ufrags(&self.payload)?.1.to_owned())
     }
 
+    /// Returns the explicit nonce of each encrypted DTLS record that begins in the captured bytes (RFC 5288 §3),
+    /// and a hash of that record's header and first bytes.
+    pub(crate) fn dtls_nonces(&self) -> impl Iterator<Item = ([u8; 8], u64)> {
+        /// Each record has an explicit nonce and a tag, and so at least this many bytes after its header.
+        const BODY_LEN: usize = 24;
+        let mut rest = &self.payload[..];
+        let records = std::iter::from_fn(move || {
+            let (header, body) = rest.split_first_chunk::<13>()?;
+            let length = usize::from(u16::from_be_bytes([header[11], header[12]]));
+            rest = body.get(length..).unwrap_or_default();
+            Some((header, body))
+        });
+        records.filter_map(|(header, body)| {
+            record(header)?;
+            let start = body.first_chunk::<BODY_LEN>()?;
+            let mut hasher = DefaultHasher::new();
+            (header, start).hash(&mut hasher);
+            Some((*start.first_chunk()?, hasher.finish()))
+        })
+    }
+
     /// Hashes the captured payload and the original length.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();

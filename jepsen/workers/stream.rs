@@ -100,8 +100,7 @@ pub(crate) fn options(urls: &[(u64, String)], node: u64, token: String, host: Ho
     let mut options = Options::new(&in_turn[0], token);
     options.bind = format!("{}:0", host.address());
     options.resume_at = in_turn;
-    // The checkers allow no repeated message, which rules out the Go SDK.
-    let sdks = [Sdk::Rust, Sdk::Android, Sdk::Swift, Sdk::Flutter];
+    let sdks = [Sdk::Rust, Sdk::Go, Sdk::Swift, Sdk::Android, Sdk::Flutter];
     options.sdk = sdks[own % sdks.len()];
     options.timeout = CONNECT_TIMEOUT;
     // Ping often to detect a failed node quickly. These clients have no load balancer that would

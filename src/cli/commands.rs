@@ -9,11 +9,10 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use flotilla_config::{Config, reference, strict};
+use flotilla_config::{Config, Value, reference, strict};
 use flotilla_node::run::BootstrapMode;
 use flotilla_node::run::Restart;
 use flotilla_node::telemetry;
-use serde_norway::Value;
 
 use crate::demo;
 
@@ -96,7 +95,7 @@ enum Command {
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Check a configuration as a start does, without opening its ports, and list the keys that have no effect.
+    /// Check a configuration as a start does, without opening its ports, and list its settings and the keys that have no effect.
     Check {
         /// A Flotilla or LiveKit configuration file.
         #[arg(conflicts_with = "config")]
@@ -157,14 +156,14 @@ struct ConfigArgs {
 
 impl ConfigArgs {
     fn overrides(&self) -> anyhow::Result<Vec<(&str, Value)>> {
-        let text = |text: &str| Value::String(text.to_owned());
+        let text = |text: &str| Value::from(text);
         let mut given: Vec<_> = self
             .set
             .iter()
             .map(|(key, value)| (key.as_str(), value.clone()))
             .collect();
         if let Some(keys) = self.keys.as_ref().filter(|keys| !keys.is_empty()) {
-            let keys = flotilla_config::yaml::parse("--keys", keys)?;
+            let keys = flotilla_config::yaml::parse("--keys", keys)?.root;
             given.push(("keys", keys));
         }
         if let Some(path) = &self.key_file {
@@ -172,7 +171,7 @@ impl ConfigArgs {
         }
         if !self.bind.is_empty() {
             let list = self.bind.iter().map(|address| text(address)).collect();
-            given.push(("bind_addresses", Value::Sequence(list)));
+            given.push(("bind_addresses", Value::List(list)));
         }
         given.extend(
             self.udp_port
@@ -185,7 +184,7 @@ impl ConfigArgs {
         ];
         for (key, number) in numbers {
             if let Some(number) = number {
-                given.push((key, Value::Number(number.into())));
+                given.push(setting(key, number));
             }
         }
         let texts = [
@@ -205,11 +204,7 @@ impl ConfigArgs {
         }
         // Compose passes an unset variable as an empty one.
         let flags = given.split_off(self.set.len());
-        given.extend(
-            flags
-                .into_iter()
-                .filter(|(_, value)| value.as_str() != Some("")),
-        );
+        given.extend(flags.into_iter().filter(|(_, value)| !value.is_unset()));
         Ok(given)
     }
 
@@ -221,6 +216,11 @@ impl ConfigArgs {
             strict::LENIENT if self.disable_strict_config => Some("true".to_owned()),
             _ => std::env::var(name).ok(),
         };
+        if environment(strict::LENIENT).as_deref() != Some("true") {
+            for (name, value) in std::env::vars_os() {
+                strict::check_variable(&name.to_string_lossy(), &value.to_string_lossy())?;
+            }
+        }
         let mut config = Config::load_with_defaults(
             defaults,
             self.config.as_deref(),
@@ -253,7 +253,7 @@ impl ConfigArgs {
 
 /// Pairs a configuration key with a YAML scalar.
 fn setting(key: &'static str, value: impl ToString) -> (&'static str, Value) {
-    (key, strict::scalar(&value.to_string()))
+    (key, Value::scalar(&value.to_string()))
 }
 
 /// Parses the arguments and runs the subcommand.
@@ -301,8 +301,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
 }
 
 fn start(config: Config, bootstrap: BootstrapMode, args: &ConfigArgs) -> anyhow::Result<()> {
-    telemetry::start_logging(&config.log_level, config.log_json)?;
-    telemetry::warn_of_ignored_keys(&config);
+    telemetry::logs::start_logging(&config.log_level, config.log_json)?;
+    telemetry::logs::warn_of_ignored_keys(&config);
     require_keys(&config)?;
     serve(config, bootstrap, || args.load(&[]))
 }

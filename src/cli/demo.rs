@@ -291,12 +291,13 @@ async fn stop(members: &mut [Member]) {
     }
 }
 
-#[expect(unsafe_code, reason = "the standard library cannot send SIGTERM")]
 fn terminate(process: u32) {
-    if let Ok(process) = libc::pid_t::try_from(process) {
-        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its PID cannot have
-        // been reused.
-        unsafe { libc::kill(process, libc::SIGTERM) };
+    if let Some(process) = process
+        .try_into()
+        .ok()
+        .and_then(rustix::process::Pid::from_raw)
+    {
+        let _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
     }
 }
 

@@ -6,10 +6,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
-use serde_norway::Value;
-
 use super::file::{Demo, Tls};
-use super::{ApiKey, Config, ConfigError, Secret, TlsFiles, read};
+use super::{ApiKey, Config, ConfigError, Secret, TlsFiles, Value, files};
 
 /// Minimum length of API secrets in a cluster. LiveKit's examples use secrets this short.
 pub(crate) const API_SECRET_MIN: usize = 6;
@@ -49,16 +47,53 @@ pub(crate) const EMPTY: &str =
 /// Refuses empty values for [`SECURITY_KEYS`], such as `token: ${UNSET_VARIABLE}`.
 pub(crate) fn check_not_empty(root: &Value) -> Result<(), ConfigError> {
     for path in SECURITY_KEYS {
-        let mut parts = path.split('.');
-        let value = parts.try_fold(root, |value, part| value.get(part));
-        let is_empty = match value {
-            Some(Value::Null) => true,
-            Some(Value::String(text)) => text.trim().is_empty(),
-            _ => false,
-        };
-        if is_empty {
+        let is_blank = |value: &Value| value.text().is_some_and(|text| text.trim().is_empty());
+        if root
+            .at(path)
+            .is_some_and(|value| *value == Value::Null || is_blank(value))
+        {
             return Err(ConfigError::value(path, EMPTY));
         }
+    }
+    Ok(())
+}
+
+/// Whether the key at `path` holds a secret. It may be inside an entry of a list.
+pub(crate) fn is_secret(path: &str) -> bool {
+    let name = path.rsplit('.').next().unwrap_or(path);
+    [
+        "secret",
+        "secrets",
+        "token",
+        "password",
+        "credential",
+        "credentials_json",
+        "access_key",
+        "account_key",
+    ]
+    .iter()
+    .any(|one| name.ends_with(one))
+}
+
+/// Refuses a secret of the form `${NAME}`. Nothing expands it, so its text would be the secret.
+pub(crate) fn check_expanded(path: &str, value: &Value) -> Result<(), ConfigError> {
+    match value {
+        Value::Map(map) => map
+            .iter()
+            .try_for_each(|(name, one)| check_expanded(&crate::strict::join(path, name), one)),
+        Value::List(items) => items.iter().try_for_each(|one| check_expanded(path, one)),
+        Value::Text(text) if is_secret(path) || path.starts_with("keys.") => {
+            check_no_variable(path, text)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_no_variable(path: &str, secret: &str) -> Result<(), ConfigError> {
+    let secret = secret.trim();
+    if secret.starts_with("${") && secret.ends_with('}') {
+        let reason = "is a variable's name, which Flotilla does not expand: write the secret itself, or set the key through the environment";
+        return Err(ConfigError::value(path, reason));
     }
     Ok(())
 }
@@ -203,7 +238,26 @@ pub(crate) fn admin_token(
     text: Option<String>,
     file: Option<&Path>,
 ) -> Result<Option<Secret>, ConfigError> {
-    secret("admin.token", ADMIN_TOKEN_MIN, text, file)
+    // No header can carry the white space.
+    let text = text.map(|text| text.trim().to_owned());
+    let token = secret("admin.token", ADMIN_TOKEN_MIN, text, file)?;
+    if token.as_ref().is_some_and(|token| token.0.contains('\n')) {
+        let reason = "must be one line, without a comment";
+        return Err(in_file(file, ConfigError::value("admin.token", reason)));
+    }
+    Ok(token)
+}
+
+/// Names the file that has a wrong secret, instead of the line that refers to it.
+fn in_file(file: Option<&Path>, error: ConfigError) -> ConfigError {
+    match file {
+        Some(file) => ConfigError::At {
+            place: file.display().to_string(),
+            error: Box::new(error),
+            hint: Default::default(),
+        },
+        None => error,
+    }
 }
 
 /// Reads a secret from an inline value or a file, and checks its length.
@@ -219,16 +273,17 @@ pub(crate) fn secret(
             return Err(ConfigError::value(path, reason));
         }
         (Some(text), None) => text,
-        (None, Some(file)) => read(file)?.trim().to_owned(),
+        (None, Some(file)) => files::text(file)?.trim().to_owned(),
         (None, None) => return Ok(None),
     };
     if length(&text) < length_min {
         let reason = format!(
             "must have at least {length_min} characters; `flotilla generate-keys` prints good ones"
         );
-        return Err(ConfigError::value(path, reason));
+        return Err(in_file(file, ConfigError::value(path, reason)));
     }
     check_not_example(path, &text)?;
+    check_no_variable(path, &text)?;
     Ok(Some(Secret(text)))
 }
 

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
-use serde_norway::{Value, to_value};
 use sha2::{Digest, Sha256};
 
 use crate::file::File;
 use crate::value::Period;
-use crate::{ConfigError, LimitConfig, RoomConfig};
+use crate::{ConfigError, LimitConfig, RoomConfig, Value, yaml};
 
 /// Settings that must be equal on all nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -61,33 +60,49 @@ impl ClusterConfig {
     pub fn describe(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (section, tree) in [
-            ("cluster", to_value(self)),
-            ("room", to_value(&self.room)),
-            ("limit", to_value(&self.limit)),
+            ("cluster", serde_json::to_string(self)),
+            ("room", serde_json::to_string(&self.room)),
+            ("limit", serde_json::to_string(&self.limit)),
         ] {
-            describe(
-                section,
-                &tree.expect("settings are maps of scalars"),
-                &mut lines,
-            );
+            // The hash depends on the fields' order, which a JSON value would lose.
+            let text = tree.expect("settings are maps of scalars");
+            let document = yaml::parse(section, &text).expect("JSON is YAML");
+            describe(section, &document.root, &mut lines);
         }
         lines
     }
 }
 
 fn describe(path: &str, value: &Value, lines: &mut Vec<String>) {
-    if let Value::Mapping(map) = value {
-        for (key, value) in map {
-            describe(
-                &format!("{path}.{}", key.as_str().unwrap_or_default()),
-                value,
-                lines,
-            );
+    match value {
+        Value::Map(map) => {
+            for (name, value) in map {
+                describe(&format!("{path}.{name}"), value, lines);
+            }
         }
-    } else {
-        let text = serde_norway::to_string(value).expect("a scalar is valid YAML");
-        lines.push(format!("{path}: {}", text.trim_end()));
+        Value::Text(text) if is_ambiguous(text) => {
+            lines.push(format!("{path}: '{}'", text.replace('\'', "''")))
+        }
+        _ => lines.push(format!("{path}: {}", value.text().unwrap_or("null".into()))),
     }
+}
+
+/// Whether YAML needs quotes around a text. The hash includes them, and must equal that of earlier releases.
+fn is_ambiguous(text: &str) -> bool {
+    let is_number = !text.starts_with(char::is_alphabetic)
+        && (text.parse::<f64>().is_ok()
+            || !text.contains('_') && Value::from(text).whole_number().is_some());
+    let is_word = "true True TRUE false False FALSE null Null NULL ~ - ?"
+        .split(' ')
+        .any(|one| one == text);
+    let has_indicator = text.starts_with(|first| " #,[]{}&*!|>'\"%@`".contains(first))
+        || ["- ", "? ", "---", "..."]
+            .iter()
+            .any(|one| text.starts_with(one))
+        || text.ends_with([' ', ':'])
+        || text.contains(": ")
+        || text.contains(" #");
+    is_number || is_word || has_indicator
 }
 
 /// Writes a duration as the configuration file accepts it.

@@ -76,7 +76,7 @@ pub struct TurnConfig {
     allow_restricted_peer_cidrs: Vec<Network>,
     deny_peer_cidrs: Vec<Network>,
     proxy_protocol: bool,
-    proxy_protocol_trusted_cidrs: Vec<Network>,
+    proxy_protocol_trusted_cidrs: Option<Vec<Network>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -150,6 +150,7 @@ struct ExternalServer {
     protocol: String,
     username: String,
     credential: String,
+    credentials_file: Option<PathBuf>,
     secret: Option<String>,
     secret_file: Option<PathBuf>,
     ttl: u32,
@@ -206,6 +207,10 @@ impl Connectivity {
             rtc, tls, mut turn, ..
         } = file;
         collapse_wildcard(&mut turn.bind_addresses);
+        let loopback = ["127.0.0.0/8", "::1"]
+            .into_iter()
+            .filter_map(Network::parse);
+        (turn.proxy_protocol_trusted_cidrs).get_or_insert_with(|| loopback.collect());
         let mut certificates = Vec::from_iter(files("tls", tls.cert_file, tls.key_file)?);
         let tls_port = tls
             .port
@@ -345,7 +350,9 @@ impl TurnConfig {
     #[must_use]
     pub fn proxies(&self) -> &[Network] {
         if self.proxy_protocol {
-            &self.proxy_protocol_trusted_cidrs
+            self.proxy_protocol_trusted_cidrs
+                .as_deref()
+                .unwrap_or_default()
         } else {
             &[]
         }
@@ -397,8 +404,25 @@ impl TurnConfig {
 }
 
 impl ExternalServer {
-    fn parse(self) -> Result<IceServer, ConfigError> {
+    fn parse(mut self) -> Result<IceServer, ConfigError> {
         const PATH: &str = "rtc.turn_servers";
+        // As in LiveKit, any inline half of the login replaces the whole file.
+        if let Some(file) = &self.credentials_file
+            && self.username.is_empty()
+            && self.credential.is_empty()
+        {
+            let login =
+                crate::yaml::parse(&file.display().to_string(), &crate::files::text(file)?)?.root;
+            let text = |name| {
+                login
+                    .at(name)
+                    .and_then(crate::Value::text)
+                    .unwrap_or_default()
+                    .into_owned()
+            };
+            self.username = text("username");
+            self.credential = text("credential");
+        }
         require(
             !self.host.is_empty() && self.port != 0,
             PATH,
@@ -412,7 +436,7 @@ impl ExternalServer {
         };
         let secret = self.secret.filter(|secret| !secret.is_empty());
         let secret = match (secret, self.secret_file) {
-            (None, Some(file)) => Some(crate::read(&file)?),
+            (None, Some(file)) => Some(crate::files::text(&file)?),
             (secret, _) => secret,
         };
         let login = match secret
@@ -445,7 +469,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Connectivity, ConfigError> {
-        Connectivity::new(serde_norway::from_str(text).expect("has the right types"))
+        Connectivity::new(crate::yaml::parse("", text)?.root.typed()?)
     }
 
     #[test]
@@ -493,7 +517,7 @@ mod tests {
             ),
             ("turn: {enabled: true, tcp_port: 444}", "turn.tcp_port"),
             (
-                "turn: {enabled: true, tcp_port: 443, proxy_protocol: true}",
+                "turn: {enabled: true, tcp_port: 443, proxy_protocol: true, proxy_protocol_trusted_cidrs: []}",
                 "turn.proxy_protocol",
             ),
             (

@@ -15,7 +15,6 @@ pub(crate) struct File {
     #[serde(deserialize_with = "value::bind_addresses")]
     pub(crate) bind_addresses: Vec<IpAddr>,
     pub(crate) shared_port: Option<u16>,
-    pub(crate) keys: serde_norway::Mapping,
     pub(crate) key_file: Option<PathBuf>,
     pub(crate) region: Option<String>,
     pub(crate) development: bool,

@@ -48,6 +48,26 @@ pub struct Key {
     pub doc: &'static str,
 }
 
+impl Key {
+    /// Whether the value is a text, and no boolean, number, duration, list or map.
+    pub(crate) fn is_text(&self) -> bool {
+        let others = [
+            "true or false",
+            "number",
+            "port",
+            "duration",
+            "bytes",
+            "bits",
+            "seconds",
+            "milliseconds",
+        ];
+        // LiveKit reads `rtc.udp_port` with its own parser, which accepts an empty text.
+        self.shape == Shape::Scalar
+            && (self.path == "rtc.udp_port"
+                || !others.iter().any(|kind| self.kind.starts_with(kind)))
+    }
+}
+
 const fn node(
     path: &'static str,
     kind: &'static str,
@@ -222,7 +242,7 @@ const KEYS: &[Key] = &[
         "rtc.turn_servers",
         "list of servers",
         "[]",
-        "External TURN servers. Each has `host`, `port` and `protocol` (udp, tcp, tls). It also has `username` and `credential`, or `secret` or `secret_file` with `ttl` in seconds.",
+        "External TURN servers. Each has `host`, `port` and `protocol` (udp, tcp, tls). It also has `username` and `credential`, which can be in a YAML `credentials_file`. Or it has `secret` or `secret_file` with `ttl` in seconds.",
     )),
     node(
         "rtc.bind_address",
@@ -312,7 +332,7 @@ const KEYS: &[Key] = &[
         "rtc.read_interval",
         "duration, at most 10ms",
         "4ms",
-        "Above 500 datagrams a second, a media thread waits this long between reads. That saves CPU time, and can delay a packet by as much. Video and relays each halve the wait. `0s` reads at once.",
+        "Above 500 datagrams a second, a media thread waits this long between reads. That saves CPU time, and can delay a packet by as much. Video and relays each halve the wait. From half of a CPU limit on, it is always 10 ms. `0s` reads at once.",
     ),
     cluster(
         "limit.max_metadata_size",
@@ -726,7 +746,7 @@ const KEYS: &[Key] = &[
         "cluster.failure_detection",
         "duration",
         "500ms",
-        "Time without contact after which a quorum declares a node lost and its participants move. An isolated node's lease expires within the same time. A process exit is detected immediately. An idle region, or a takeover at a CPU limit, adds up to 1.1 s. Smaller values detect frozen nodes sooner, but RTT and jitter must stay well below the value.",
+        "Time without contact after which a quorum declares a node lost and its participants move. An isolated node's lease expires within the same time. A process exit is detected immediately. Smaller values detect frozen nodes sooner, but RTT and jitter must stay well below the value.",
     ),
     cluster(
         "cluster.node_lost_after",

@@ -7,7 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_norway::Value;
 use thiserror::Error;
 
 pub mod access;
@@ -18,6 +17,7 @@ mod codecs;
 mod connectivity;
 mod discovery;
 mod file;
+pub mod files;
 pub mod keys;
 mod limit;
 pub mod reference;
@@ -26,8 +26,10 @@ mod room;
 mod services;
 mod shards;
 mod single;
+mod sources;
 mod storage;
 pub mod strict;
+mod tree;
 mod value;
 pub mod yaml;
 
@@ -42,6 +44,10 @@ pub use limit::{LimitConfig, NodeLimits};
 pub use region::RegionConfig;
 pub use room::{PlayoutDelayConfig, RoomConfig};
 pub use services::{Services, Webhooks};
+pub use shards::READ_INTERVAL_MAX;
+pub use sources::Setting;
+use sources::Sources;
+pub use tree::Value;
 
 pub use value::parse_duration;
 
@@ -102,6 +108,24 @@ pub enum ConfigError {
         path: String,
         /// Why the value is invalid.
         reason: String,
+    },
+    /// A variable looks like a setting, but is none.
+    #[error("unknown environment variable {name}; did you mean {nearest}?")]
+    UnknownVariable {
+        /// The variable.
+        name: String,
+        /// The most similar variable of a setting.
+        nearest: String,
+    },
+    /// Another error, with its place.
+    #[error("{place}: {error}{hint}")]
+    At {
+        /// A file and its line, a variable, or the command line.
+        place: String,
+        /// The error.
+        error: Box<Self>,
+        /// Names misleading white space near that line, if there is any.
+        hint: String,
     },
 }
 
@@ -289,6 +313,8 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// Configured LiveKit keys that have no effect.
     pub ignored: Vec<strict::Ignored>,
+    /// The settings that differ from their defaults. Only [`Self::load_with_defaults`] lists them.
+    pub settings: Vec<Setting>,
 }
 
 impl Config {
@@ -302,7 +328,8 @@ impl Config {
         overrides: &[(&str, Value)],
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigError> {
-        let (root, ignored) = Self::merge(&[], path, body, overrides, environment)?;
+        let (root, ignored) =
+            Sources::default().merge(&[], (path, body), overrides, environment)?;
         Self::from_tree(&root, ignored, false)
     }
 
@@ -317,15 +344,28 @@ impl Config {
         overrides: &[(&str, Value)],
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigError> {
-        let (mut root, ignored) = Self::merge(defaults, path, body, overrides, &environment)?;
-        if let Some(Value::String(path)) = root.get_mut("key_file") {
+        let mut sources = Sources::default();
+        let mut config = sources
+            .merge(defaults, (path, body), overrides, &environment)
+            .and_then(|(root, ignored)| Self::from_any_tree(root, ignored, &environment))
+            .map_err(|error| sources.locate(error))?;
+        config.settings = sources.settings(&config);
+        Ok(config)
+    }
+
+    fn from_any_tree(
+        mut root: Value,
+        ignored: Vec<strict::Ignored>,
+        environment: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self, ConfigError> {
+        if let Some(Value::Text(path)) = root.get_mut("key_file") {
             *path = value::expand_path(path, &environment);
         }
         // The image of version 0.1.0 had its volume as the working directory.
         let home = PathBuf::from(environment(HOME_VARIABLE).unwrap_or_default());
-        if let Some(Value::String(path)) = strict::get(&root, "recording.directory") {
-            let path = home.join(path).to_string_lossy().into_owned();
-            strict::set(&mut root, "recording.directory", path.into());
+        if let Some(path) = root.get("recording.directory").and_then(Value::text) {
+            let path = home.join(&*path).to_string_lossy().into_owned();
+            root.set("recording.directory", Value::Text(path));
         }
         let mut config = if single::is_single(&root) {
             single::load(root, ignored)?
@@ -336,52 +376,23 @@ impl Config {
         Ok(config)
     }
 
-    fn merge(
-        defaults: &[(&str, Value)],
-        path: Option<&Path>,
-        body: Option<&str>,
-        overrides: &[(&str, Value)],
-        environment: impl Fn(&str) -> Option<String>,
-    ) -> Result<(Value, Vec<strict::Ignored>), ConfigError> {
-        let mut root = match (path, body.filter(|body| !body.is_empty())) {
-            (_, Some(body)) => yaml::parse("the configuration given as text", body)?,
-            (Some(path), None) => yaml::parse(&path.display().to_string(), &read(path)?)?,
-            (None, None) => Value::Mapping(serde_norway::Mapping::new()),
-        };
-        let is_strict = environment(strict::LENIENT).as_deref() != Some("true");
-        // Check the file before applying environment overrides, which could hide a malformed YAML
-        // section.
-        strict::check(&root, is_strict)?;
-        strict::overlay(&mut root, &environment);
-        if let Some(text) = environment("LIVEKIT_KEYS").filter(|text| !text.is_empty()) {
-            strict::set(&mut root, "keys", yaml::parse("LIVEKIT_KEYS", &text)?);
-        }
-        for (path, value) in overrides {
-            strict::set(&mut root, path, value.clone());
-        }
-        for (path, value) in defaults {
-            strict::set_default(&mut root, path, value.clone());
-        }
-        let ignored = strict::check(&root, is_strict)?;
-        Ok((root, ignored))
-    }
-
     fn from_tree(
         root: &Value,
         mut ignored: Vec<strict::Ignored>,
         is_single: bool,
     ) -> Result<Self, ConfigError> {
         access::check_not_empty(root)?;
-        let NodeFile { limit, room } = yaml::deserialize(root)?;
+        access::check_expanded("", root)?;
+        let NodeFile { limit, room } = root.typed()?;
         limit.check()?;
-        let connectivity = Connectivity::new(yaml::deserialize(root)?)?;
-        let enabled_codecs = codecs::enabled(yaml::deserialize(root)?, &mut ignored);
-        let file: File = yaml::deserialize(root)?;
-        let (addresses, udp_port) = AddressConfig::new(yaml::deserialize(root)?)?;
-        let bus = BusConfig::new(yaml::deserialize(root)?)?;
+        let connectivity = Connectivity::new(root.typed()?)?;
+        let enabled_codecs = codecs::enabled(root.typed()?, &mut ignored);
+        let file: File = root.typed()?;
+        let (addresses, udp_port) = AddressConfig::new(root.typed()?)?;
+        let bus = BusConfig::new(root.typed()?)?;
 
-        let services = yaml::deserialize(root)?;
-        let mut keys = parse_keys(&file.keys)?;
+        let services = root.typed()?;
+        let mut keys = root.get("keys").map_or(Ok(Vec::new()), parse_keys)?;
         if let Some(path) = &file.key_file {
             // A single node has dropped `keys` by now, as LiveKit does. They must not come back with a cluster.
             if !keys.is_empty() {
@@ -390,14 +401,7 @@ impl Config {
                     "cannot be used together with `keys` or LIVEKIT_KEYS: move the keys that are still valid into the file",
                 ));
             }
-            let tree = yaml::parse(&path.display().to_string(), &read(path)?)?;
-            let Value::Mapping(map) = tree else {
-                return Err(ConfigError::value(
-                    "key_file",
-                    "the file must hold a map of API key to secret",
-                ));
-            };
-            keys = parse_keys(&map)?;
+            keys = read_keys(path)?;
         }
         discovery::check_seeds(&file.cluster.seeds, file.cluster.bootstrap_expect)?;
         let shards = shards::count(file.rtc.shards)?;
@@ -432,7 +436,7 @@ impl Config {
         access::check_demo(&file.demo)?;
         let prometheus_auth =
             access::metrics_credentials(file.prometheus.username, file.prometheus.password)?;
-        if prometheus_auth.is_none() && root["prometheus"].get("password").is_some() {
+        if prometheus_auth.is_none() && root.at("prometheus.password").is_some() {
             if !is_single {
                 return Err(ConfigError::value("prometheus.password", access::EMPTY));
             }
@@ -565,6 +569,7 @@ impl Config {
                 .map_or(Duration::from_secs(30), |period| period.0),
             cluster,
             ignored,
+            settings: Vec::new(),
         })
     }
 
@@ -583,35 +588,38 @@ impl Config {
     }
 }
 
-fn read(path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
-        path: path.to_owned(),
-        source,
+fn read_keys(path: &Path) -> Result<Vec<ApiKey>, ConfigError> {
+    let place = path.display().to_string();
+    let text = files::text(path)?;
+    let root = yaml::parse(&place, &text)?.root;
+    parse_keys(&root).map_err(|error| ConfigError::At {
+        place,
+        error: Box::new(error),
+        hint: yaml::hint(&text, None),
     })
 }
 
-fn parse_keys(map: &serde_norway::Mapping) -> Result<Vec<ApiKey>, ConfigError> {
-    map.iter()
-        .map(|(key, secret)| match (text(key), text(secret)) {
-            (Some(key), Some(secret)) if !key.is_empty() && !secret.is_empty() => {
-                Ok(ApiKey { key, secret })
-            }
-            _ => Err(ConfigError::value(
-                "keys",
-                "each entry must read `API key: secret`",
-            )),
-        })
-        .collect()
-}
-
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        Value::Bool(value) => Some(value.to_string()),
-        Value::Tagged(tagged) => text(&tagged.value),
-        _ => None,
-    }
+fn parse_keys(keys: &Value) -> Result<Vec<ApiKey>, ConfigError> {
+    let malformed = || {
+        ConfigError::value(
+            "keys",
+            "each entry must read `API key: secret`, with a space after the colon",
+        )
+    };
+    let Value::Map(map) = keys else {
+        return Err(malformed());
+    };
+    access::check_expanded("keys", keys)?;
+    let entries = map.iter().map(|(key, secret)| match secret.text() {
+        Some(secret) if !key.is_empty() && !key.contains('\u{a0}') && !secret.is_empty() => {
+            Ok(ApiKey {
+                key: key.clone(),
+                secret: secret.into_owned(),
+            })
+        }
+        _ => Err(malformed()),
+    });
+    entries.collect()
 }
 
 fn range(path: &str, value: u64, min: u64, max: u64) -> Result<u64, ConfigError> {

@@ -14,6 +14,9 @@ pub fn render() -> String {
          key is refused by name. A value, or a list with commas, can also be a flag or a variable: `rtc.udp_port` is\n\
          `FLOTILLA_RTC_UDP_PORT` or `LIVEKIT_RTC_UDP_PORT`. `LIVEKIT_KEYS` holds `API key: secret` lines, and\n\
          `LIVEKIT_CONFIG` a whole file's text. Durations carry their unit: `50ms`, `5s`, `2m`.\n\n\
+         In the file, a key may also have its dotted name, as in `room.auto_create: false`. A scalar keeps its text, so a secret needs quotes only if it has YAML's own signs, such as a leading `#`, `!` or `&`.\n\
+         Nothing expands `${NAME}`, and a secret of that form is refused. So is a `FLOTILLA_` variable that nearly matches a key or begins with a section's name.\n\
+         This file and those that it names may have 16 MiB. They are UTF-8, or UTF-16 with a byte order mark.\n\n\
          Keys marked **cluster** must be equal on all nodes: their hash is compared when a node joins.\n",
     );
     let mut section = "";

@@ -196,6 +196,15 @@ impl Services {
                 "must be one of `keys`",
             ));
         }
+        for (name, preset) in &file.room.room_configurations {
+            if let Some(field) = preset.as_ref().and_then(RoomConfigClaim::unknown_field) {
+                let path = format!("room.room_configurations.{name}.{field}");
+                return Err(ConfigError::value(
+                    &path,
+                    "is no field of LiveKit's `RoomConfiguration`",
+                ));
+            }
+        }
         let presets = file.room.room_configurations.into_iter();
         let room_presets: BTreeMap<_, _> = presets
             .map(|(name, given)| {
@@ -245,7 +254,7 @@ impl Services {
             audience_deliveries_per_second: file
                 .room
                 .audience_deliveries_per_second
-                .unwrap_or(10_000),
+                .unwrap_or(16_000),
             worker_message_bytes_max: match file.limit.agent_signal_message_size_limit {
                 Some(0) => usize::MAX,
                 given => given.unwrap_or(2 << 20),

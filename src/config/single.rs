@@ -4,15 +4,13 @@
 //! defaults, and a value that LiveKit starts with causes at most a warning. See `docs/migrating-from-livekit.md`.
 
 use flotilla_net::interfaces::wildcard;
-use serde_norway::Value;
 
-use crate::strict::{Ignored, get, set};
-use crate::{Config, ConfigError, yaml};
+use crate::strict::Ignored;
+use crate::{Config, ConfigError, Value};
 
 /// Keys whose values LiveKit does not check at its start. None of them restricts access.
-const UNCHECKED: [&str; 8] = [
+const UNCHECKED: [&str; 7] = [
     "rtc.node_ip",
-    "rtc.udp_port",
     "rtc.port_range_start",
     "rtc.force_tcp",
     "rtc.stun_servers",
@@ -23,7 +21,8 @@ const UNCHECKED: [&str; 8] = [
 
 pub(crate) fn is_single(root: &Value) -> bool {
     let is_given = |path| {
-        get(root, path).is_some_and(|value| value.as_sequence().is_none_or(|list| !list.is_empty()))
+        root.get(path)
+            .is_some_and(|value| *value != Value::List(Vec::new()))
     };
     !["cluster.secret", "cluster.secret_file", "cluster.seeds"]
         .into_iter()
@@ -37,8 +36,11 @@ pub(crate) fn load(mut root: Value, mut ignored: Vec<Ignored>) -> Result<Config,
             .for_each(clear_negative_numbers);
     }
     select_keys(&mut root, &mut ignored);
-    if get(&root, "turn.enabled").is_none_or(|value| yaml::boolean(value) == Some(false)) {
-        set(&mut root, "turn", Value::Null);
+    if root
+        .get("turn.enabled")
+        .is_none_or(|value| value.boolean() == Some(false))
+    {
+        root.set("turn", Value::Null);
     }
     loop {
         select_udp_ports(&mut root);
@@ -49,7 +51,7 @@ pub(crate) fn load(mut root: Value, mut ignored: Vec<Ignored>) -> Result<Config,
                     config.bind_addresses.clear();
                 }
                 // LiveKit's `bind_addresses` are for HTTP alone, so a proxy on loopback does not hide the media.
-                if get(&root, "rtc.bind_address").is_none()
+                if root.get("rtc.bind_address").is_none()
                     && (config.bind_addresses.is_empty() || !has_media_on_an_http_port(&config))
                 {
                     config.media_ips = vec![wildcard()];
@@ -73,21 +75,21 @@ fn has_media_on_an_http_port(config: &Config) -> bool {
 /// LiveKit's limits and lifetimes are signed, and a negative one means the same as 0.
 fn clear_negative_numbers(value: &mut Value) {
     match value {
-        Value::Mapping(map) => map.values_mut().for_each(clear_negative_numbers),
-        Value::Sequence(list) => list.iter_mut().for_each(clear_negative_numbers),
-        _ if value.as_i64().is_some_and(i64::is_negative) => *value = 0.into(),
+        Value::Map(map) => map.values_mut().for_each(clear_negative_numbers),
+        Value::List(list) => list.iter_mut().for_each(clear_negative_numbers),
+        Value::Integer(number) => *number = 0.max(*number),
         _ => {}
     }
 }
 
 fn select_keys(root: &mut Value, ignored: &mut Vec<Ignored>) {
-    let has_file = get(root, "key_file").is_some();
-    let Some(Value::Mapping(keys)) = root.get_mut("keys") else {
+    let has_file = root.get("key_file").is_some();
+    let Some(Value::Map(keys)) = root.get_mut("keys") else {
         return;
     };
     let count = keys.len();
     // Placeholders beside a key file must not become valid keys.
-    keys.retain(|key, secret| !has_file && !yaml::is_unset(key) && !yaml::is_unset(secret));
+    keys.retain(|key, secret| !has_file && !key.is_empty() && !secret.is_unset());
     if keys.len() < count {
         ignored.push(Ignored::new(
             "keys",
@@ -102,13 +104,16 @@ fn select_keys(root: &mut Value, ignored: &mut Vec<Ignored>) {
 
 /// Without any setting, the firewall has LiveKit's default range open.
 fn select_udp_ports(root: &mut Value) {
-    let is_given = |path| get(root, path).is_some_and(|value| value.as_u64() != Some(0));
+    let is_given = |path| {
+        root.get(path)
+            .is_some_and(|value| value.whole_number() != Some(0))
+    };
     if !is_given("rtc.udp_port")
         && !is_given("rtc.port_range_start")
-        && get(root, "development").and_then(yaml::boolean) != Some(true)
+        && root.get("development").and_then(Value::boolean) != Some(true)
     {
-        set(root, "rtc.port_range_start", 50_000.into());
-        set(root, "rtc.port_range_end", 60_000.into());
+        root.set("rtc.port_range_start", Value::Integer(50_000));
+        root.set("rtc.port_range_end", Value::Integer(60_000));
     }
 }
 
@@ -119,26 +124,26 @@ fn remove_unusable(root: &mut Value, error: &ConfigError) -> Option<Ignored> {
     };
     // Another key would sign events that their receiver refuses. LiveKit does not start either.
     let is_needed = path == "webhook.api_key"
-        && get(root, "webhook.urls")
-            .and_then(Value::as_sequence)
-            .is_some_and(|urls| !urls.is_empty());
-    if is_needed || !UNCHECKED.contains(&&**path) {
+        && matches!(root.get("webhook.urls"), Some(Value::List(urls)) if !urls.is_empty());
+    // Nor does it start with a value of the wrong type.
+    let is_mistyped = ["must be a list", "must be true or false"].contains(&&**reason);
+    if is_needed || is_mistyped || !UNCHECKED.contains(&&**path) {
         return None;
     }
     let before = root.clone();
     let mut name = path.clone();
     let mut rest = Value::Null;
-    if let Some(Value::Sequence(entries)) = get(&before, path) {
+    if let Some(Value::List(entries)) = before.get(path) {
         let at = entries.iter().position(|entry| {
-            set(root, path, vec![entry.clone()].into());
+            root.set(path, Value::List(vec![entry.clone()]));
             matches!(Config::from_tree(root, Vec::new(), true), Err(ConfigError::Value { path: cause, .. }) if cause == *path)
         })?;
         name = format!("an entry of {path}");
-        rest = [&entries[..at], &entries[at + 1..]].concat().into();
+        rest = Value::List([&entries[..at], &entries[at + 1..]].concat());
     }
-    set(root, path, rest);
+    root.set(path, rest);
     if path == "rtc.port_range_start" {
-        set(root, "rtc.port_range_end", Value::Null);
+        root.set("rtc.port_range_end", Value::Null);
     }
     (*root != before).then(|| Ignored::new(name, reason))
 }

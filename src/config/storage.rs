@@ -115,7 +115,9 @@ mod tests {
             ),
             ("{use_cloud_role: true}", false),
         ] {
-            let section: StorageSection = serde_norway::from_str(yaml).expect("is YAML");
+            let section: StorageSection = crate::yaml::parse("", yaml)
+                .and_then(|one| one.root.typed())
+                .expect("is YAML");
             assert_eq!(section.resolve().is_ok(), is_valid, "{yaml}");
         }
     }

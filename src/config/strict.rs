@@ -1,10 +1,9 @@
 //! Operations on the untyped YAML tree: refuses unknown keys, collects ignored LiveKit keys, and
-//! applies environment overrides.
-
-use serde_norway::{Mapping, Value};
+//! reads environment overrides.
 
 use super::ConfigError;
 use super::keys::{self, Shape};
+use super::tree::{Map, Value};
 
 /// A configured key that has no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,14 +24,6 @@ impl Ignored {
     }
 }
 
-/// The keys of a feature that no longer exists.
-const REMOVED: [&str; 3] = [
-    "rtc.floating_ip",
-    "rtc.floating_interface",
-    "rtc.floating_command",
-];
-const REMOVED_BECAUSE: &str = "floating IPs no longer exist: delete this key; rtc.standby_candidate replaces them, and is on by default";
-
 /// Checks all keys and returns the ignored ones.
 ///
 /// # Errors
@@ -42,7 +33,7 @@ pub fn check(root: &Value, is_strict: bool) -> Result<Vec<Ignored>, ConfigError>
     let mut ignored = Vec::new();
     match root {
         Value::Null => {}
-        Value::Mapping(map) => walk("", map, is_strict, &mut ignored)?,
+        Value::Map(map) => walk("", map, is_strict, &mut ignored)?,
         _ => return Err(ConfigError::NotAMap),
     }
     Ok(ignored)
@@ -50,33 +41,26 @@ pub fn check(root: &Value, is_strict: bool) -> Result<Vec<Ignored>, ConfigError>
 
 fn walk(
     prefix: &str,
-    map: &Mapping,
+    map: &Map,
     is_strict: bool,
     ignored: &mut Vec<Ignored>,
 ) -> Result<(), ConfigError> {
-    for (key, value) in map {
-        let name = match key {
-            Value::String(name) => name.clone(),
-            other => serde_norway::to_string(other)
-                .unwrap_or_default()
-                .trim()
-                .to_owned(),
-        };
-        let path = if prefix.is_empty() {
-            name
-        } else {
-            format!("{prefix}.{name}")
-        };
-        if REMOVED.contains(&path.as_str()) {
-            return Err(ConfigError::value(&path, REMOVED_BECAUSE));
+    for (name, value) in map {
+        // Without a space after the colon, the value is part of the key. It may be a secret.
+        if is_strict && let Some((name, _)) = name.split_once(':') {
+            return Err(ConfigError::value(
+                &join(prefix, name),
+                "needs a space after its colon",
+            ));
         }
+        let path = join(prefix, name.split_inclusive(':').next().unwrap_or_default());
         if let Some((_, because)) = keys::ignored().find(|(known, _)| *known == path) {
             ignored.push(Ignored::new(path, because));
         } else if keys::all().any(|key| key.path == path) {
             // The key is known. Deserialization checks its type later.
         } else if is_section(&path) {
             match value {
-                Value::Mapping(inner) => walk(&path, inner, is_strict, ignored)?,
+                Value::Map(inner) => walk(&path, inner, is_strict, ignored)?,
                 Value::Null => {}
                 _ => {
                     return Err(ConfigError::Value {
@@ -95,6 +79,94 @@ fn walk(
         }
     }
     Ok(())
+}
+
+/// Returns the dotted path of a section's key.
+pub(crate) fn join(section: &str, name: &str) -> String {
+    if section.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{section}.{name}")
+    }
+}
+
+/// Moves dotted keys, such as `room.auto_create`, into their sections. `value` is the section at `prefix`.
+pub(crate) fn nest(prefix: &str, value: Value) -> Result<Value, ConfigError> {
+    let Value::Map(map) = value else {
+        return Ok(value);
+    };
+    let has_keys = |path: &str| {
+        is_section(path)
+            || keys::all().any(|key| key.path == path && key.shape == Shape::Map)
+            || keys::ignored().any(|(known, _)| known == path)
+    };
+    let mut nested = Value::Map(Map::new());
+    for (name, value) in map {
+        let (name, value) = match name.split_once('.') {
+            Some((head, rest)) if has_keys(&join(prefix, head)) => (
+                head.to_owned(),
+                Value::Map([(rest.to_owned(), value)].into()),
+            ),
+            _ => (name, value),
+        };
+        let path = join(prefix, &name);
+        let value = match value {
+            Value::Map(_) if is_section(&path) => nest(&path, value)?,
+            _ => value,
+        };
+        combine(prefix, &mut nested, Value::Map([(name, value)].into()))?;
+    }
+    Ok(nested)
+}
+
+fn combine(path: &str, into: &mut Value, value: Value) -> Result<(), ConfigError> {
+    match (into, value) {
+        (Value::Map(into), Value::Map(map)) => {
+            for (name, value) in map {
+                match into.get_mut(&name) {
+                    Some(known) => combine(&join(path, &name), known, value)?,
+                    None => _ = into.insert(name, value),
+                }
+            }
+        }
+        (Value::Map(_), Value::Null) => {}
+        (into @ Value::Null, value @ Value::Map(_)) => *into = value,
+        _ => {
+            return Err(ConfigError::value(
+                path,
+                "is set twice, with dots and in its section: remove one",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses `""` for a key that takes no text, as LiveKit does. It would silently mean the default.
+pub(crate) fn check_not_blank(root: &Value) -> Result<(), ConfigError> {
+    const SERVER_KEYS: &str =
+        "protocol username credential credentials_file secret secret_file ttl host port";
+    let is_stray = |(name, value): (&String, &Value)| {
+        value.is_unset() && !SERVER_KEYS.split(' ').any(|one| one == name)
+    };
+    if let Some(Value::List(servers)) = root.get("rtc.turn_servers")
+        && servers
+            .iter()
+            .any(|one| matches!(one, Value::Map(map) if map.iter().any(is_stray)))
+    {
+        // The word may be part of a secret.
+        let reason = "a server has a word without a value: put a space after each colon, and quotes around a text with a comma";
+        return Err(ConfigError::value("rtc.turn_servers", reason));
+    }
+    let is_blank = |key: &&keys::Key| !key.is_text() && root.at(key.path) == Some(&"".into());
+    keys::all().find(is_blank).map_or(Ok(()), |key| {
+        Err(ConfigError::value(
+            key.path,
+            format!(
+                "is an empty text: write a value ({}), or remove the key",
+                key.kind
+            ),
+        ))
+    })
 }
 
 fn is_section(path: &str) -> bool {
@@ -126,9 +198,12 @@ pub fn nearest(path: &str) -> Option<String> {
         .map(|(_, known)| known.to_owned())
 }
 
-/// Applies environment overrides. `LIVEKIT_RTC_UDP_PORT` and `FLOTILLA_RTC_UDP_PORT` both set
-/// `rtc.udp_port`, and the latter takes precedence.
-pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
+/// Returns the keys that the environment sets, each with its value and its variable. `LIVEKIT_RTC_UDP_PORT` and
+/// `FLOTILLA_RTC_UDP_PORT` both set `rtc.udp_port`, and the later entry takes precedence.
+pub(crate) fn variables<'a>(
+    lookup: impl Fn(&str) -> Option<String>,
+) -> Vec<(&'a str, Value, String)> {
+    let mut found = Vec::new();
     for (name, path) in [
         ("REDIS_HOST", "redis.address"),
         ("REDIS_PASSWORD", "redis.password"),
@@ -136,77 +211,66 @@ pub fn overlay(root: &mut Value, lookup: impl Fn(&str) -> Option<String>) {
         ("LIVEKIT_TURN_KEY", "turn.key_file"),
     ] {
         if let Some(text) = lookup(name).filter(|text| !text.is_empty()) {
-            set(root, path, Value::String(text));
+            found.push((path, Value::Text(text), name.to_owned()));
         }
     }
     for prefix in ["LIVEKIT_", "FLOTILLA_"] {
-        for path in REMOVED {
-            if let Some(text) = lookup(&variable(prefix, path)) {
-                set(root, path, Value::String(text));
-            }
-        }
         for key in keys::all().filter(|key| key.shape != Shape::Map) {
             let name = variable(prefix, key.path);
-            // Kubernetes sets `FLOTILLA_PORT=tcp://…` beside a Service named `flotilla`.
-            let is_link =
-                |text: &String| ["tcp://", "udp://"].iter().any(|one| text.starts_with(one));
             // Compose passes an unset variable as an empty one. Only a protection must not vanish silently.
             let is_unset = |text: &String| {
                 text.is_empty()
                     && !crate::access::SECURITY_KEYS.contains(&key.path)
                     && !["prometheus.username", "prometheus.password"].contains(&key.path)
             };
-            if let Some(text) = lookup(&name).filter(|text| !is_link(text) && !is_unset(text)) {
-                set(root, key.path, value_of(key.shape, &text));
+            if let Some(text) =
+                lookup(&name).filter(|text| !is_service_address(text) && !is_unset(text))
+            {
+                found.push((key.path, value_of(key.shape, &text), name));
             }
         }
     }
+    found
 }
 
-/// Parses a YAML boolean or number. Any other input becomes a string, and so does a number whose spelling would change.
-#[must_use]
-pub fn scalar(text: &str) -> Value {
-    match serde_norway::from_str(text) {
-        Ok(value @ (Value::Bool(_) | Value::Number(_)))
-            if crate::text(&value).as_deref() == Some(text) =>
-        {
-            value
-        }
-        _ => Value::String(text.to_owned()),
+/// Refuses a `FLOTILLA_` variable that looks like a setting but is none. Other names with that prefix are common in
+/// Compose files and in Kubernetes.
+///
+/// # Errors
+/// The name has a section's prefix, or differs from a setting's by two letters at most.
+pub fn check_variable(name: &str, value: &str) -> Result<(), ConfigError> {
+    let Some(rest) = name.strip_prefix("FLOTILLA_") else {
+        return Ok(());
+    };
+    let is_link =
+        rest.contains("SERVICE_") || rest.split('_').any(|part| part.parse::<u16>().is_ok());
+    // A Service named `flotilla-turn` also gets `FLOTILLA_TURN_PORT=tcp://…`. The last name is that of `--address`.
+    let is_other = is_link || is_service_address(value) || rest == "ADMIN_ADDRESS";
+    let settings = keys::all().filter(|key| key.shape != Shape::Map);
+    let distances = settings
+        .map(|key| variable("", key.path))
+        .map(|known| (strsim::osa_distance(rest, &known), known));
+    let Some((distance, nearest)) = distances.min() else {
+        return Ok(());
+    };
+    let is_in_section = rest.split_once('_').is_some_and(|(head, _)| {
+        keys::all().any(|key| key.path.starts_with(&format!("{}.", head.to_lowercase())))
+    });
+    let is_close = distance <= if rest.len() < 8 { 1 } else { 2 };
+    if distance == 0 || is_other || !is_in_section && !is_close {
+        return Ok(());
     }
+    Err(ConfigError::UnknownVariable {
+        name: name.to_owned(),
+        nearest: format!("FLOTILLA_{nearest}"),
+    })
 }
 
-/// Returns the value at `path`, unless it is null or empty.
-pub(crate) fn get<'a>(root: &'a Value, path: &str) -> Option<&'a Value> {
-    path.split('.')
-        .try_fold(root, |value, name| value.get(name))
-        .filter(|value| !crate::yaml::is_unset(value))
-}
-
-/// Sets the key at `path`, unless the key already has a value.
-pub fn set_default(root: &mut Value, path: &str, value: Value) {
-    if get(root, path).is_none() {
-        set(root, path, value);
-    }
-}
-
-/// Sets one key and creates missing parent sections.
-pub fn set(root: &mut Value, path: &str, value: Value) {
-    if !root.is_mapping() {
-        *root = Value::Mapping(Mapping::new());
-    }
-    let Value::Mapping(map) = root else { return };
-    match path.split_once('.') {
-        None => {
-            map.insert(Value::String(path.to_owned()), value);
-        }
-        Some((section, rest)) => {
-            let key = Value::String(section.to_owned());
-            let mut inner = map.remove(&key).unwrap_or(Value::Null);
-            set(&mut inner, rest, value);
-            map.insert(key, inner);
-        }
-    }
+/// Kubernetes sets `FLOTILLA_PORT=tcp://…` beside a Service named `flotilla`.
+fn is_service_address(value: &str) -> bool {
+    ["tcp://", "udp://"]
+        .iter()
+        .any(|one| value.starts_with(one))
 }
 
 fn variable(prefix: &str, path: &str) -> String {
@@ -232,12 +296,16 @@ pub fn ignored_variable(name: &str) -> Option<Ignored> {
 #[must_use]
 pub fn value_of(shape: Shape, text: &str) -> Value {
     match shape {
-        Shape::List => text
-            .split(',')
-            .map(str::trim)
-            .filter(|item| !item.is_empty())
-            .collect(),
-        Shape::Scalar | Shape::Map => scalar(text),
+        Shape::List => {
+            let items = text.split(',').map(str::trim);
+            Value::List(
+                items
+                    .filter(|item| !item.is_empty())
+                    .map(Value::from)
+                    .collect(),
+            )
+        }
+        Shape::Scalar | Shape::Map => Value::scalar(text),
     }
 }
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use flotilla_signal::ice_servers::Login;
 
-use super::{Config, ConfigError, keys, strict, value};
+use super::{Config, ConfigError, Value, keys, strict, value, yaml};
+
+mod files;
 
 fn load(text: &str) -> Result<Config, ConfigError> {
     Config::load(None, Some(text), &[], |_| None)
@@ -25,19 +27,6 @@ fn livekit_config_loads_and_reports_ignored_keys() {
     assert_eq!(config.secret_of("key2"), Some("424242"));
     let ignored: Vec<_> = config.ignored.iter().map(|i| i.path.as_str()).collect();
     assert_eq!(ignored, ["logging.pion_level"]);
-}
-
-#[test]
-fn keys_of_floating_ips_are_refused_with_their_replacement() {
-    for key in ["floating_ip", "floating_interface", "floating_command"] {
-        let refused = load(&format!("rtc: {{{key}: x}}"))
-            .expect_err(key)
-            .to_string();
-        assert!(
-            refused.contains(key) && refused.contains("rtc.standby_candidate"),
-            "{refused}"
-        );
-    }
 }
 
 #[test]
@@ -229,7 +218,7 @@ fn environment_overrides_file_and_flags_override_environment() {
     assert_eq!((config.port, config.node_id), (2000, 7));
     assert_eq!(config.secret_of("c"), Some("secret-c"));
     assert_eq!(config.secret_of("x"), None);
-    let overridden = [("port", strict::scalar("3000"))];
+    let overridden = [("port", Value::scalar("3000"))];
     let config = Config::load(None, None, &overridden, environment).expect("valid");
     assert_eq!(config.port, 3000);
 }
@@ -267,10 +256,7 @@ fn every_documented_config_key_is_parsed() {
     // Set each configuration key to an invalid value. Loading must fail, which proves that the key
     // is parsed.
     for key in keys::all().filter(|key| key.path != "keys") {
-        let mut root = serde_norway::Value::Null;
-        let wrong = serde_norway::from_str("{a: [b]}").expect("yaml");
-        strict::set(&mut root, key.path, wrong);
-        let text = serde_norway::to_string(&root).expect("yaml");
+        let text = format!("{}: {{a: [b]}}", key.path);
         assert!(load(&text).is_err(), "{} is not read", key.path);
     }
 }
@@ -279,7 +265,7 @@ fn every_documented_config_key_is_parsed() {
 fn documented_defaults_equal_real_defaults() {
     // TLS and TURN are enabled, so that their defaults take effect.
     let base = "{tls: {cert_file: a, key_file: b}, turn: {enabled: true, tls_port: 1, domain: a.org}, worker_bus: {password: sixteen-or-more-letters}}";
-    let describe = |path: &str, value: Option<serde_norway::Value>| {
+    let describe = |path: &str, value: Option<Value>| {
         let overrides = Vec::from_iter(value.map(|value| (path, value)));
         let base = (path != "turn.enabled").then_some(base);
         let config = Config::load(None, base, &overrides, |_| None).expect(path);
@@ -316,7 +302,7 @@ fn documented_defaults_equal_real_defaults() {
         {
             continue;
         }
-        let value = serde_norway::from_str(word).expect(key.path);
+        let value = yaml::parse("", word).expect(key.path).root;
         assert_eq!(
             describe(key.path, Some(value)),
             describe(key.path, None),
@@ -458,7 +444,7 @@ fn commented_configuration_has_only_keys_with_an_effect() {
         })
         .collect();
     for text in [sample, &enabled.join("\n")] {
-        let root = super::yaml::parse("the sample", text).expect("is YAML");
+        let root = yaml::parse("the sample", text).expect("is YAML").root;
         assert!(strict::check(&root, true).expect("is known").is_empty());
     }
 }

@@ -33,11 +33,10 @@ pub(crate) struct Period(pub(crate) Duration);
 
 impl<'de> Deserialize<'de> for Period {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = serde_norway::Value::deserialize(deserializer)?;
-        let text = crate::text(&value).unwrap_or_default();
+        let text = String::deserialize(deserializer).unwrap_or_default();
         parse_duration(&text).map(Self).ok_or_else(|| {
             de::Error::custom(format!(
-                "`{text}` is not a duration; write a number with a unit, such as 50ms, 5s or 2m"
+                "`{text}` is not a duration; write a number with one of the units ms, s, m and h, such as 5s"
             ))
         })
     }
@@ -46,11 +45,8 @@ impl<'de> Deserialize<'de> for Period {
 /// Deserializes a limit as LiveKit's files write it: `1000`, `1_000` or `1e3`. A negative number
 /// becomes 0, which disables the limit.
 pub(crate) fn limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error> {
-    let number = match serde_norway::Value::deserialize(deserializer)? {
-        serde_norway::Value::String(text) => text.replace('_', "").parse().ok(),
-        other => other.as_f64(),
-    };
-    number
+    f64::deserialize(deserializer)
+        .ok()
         .filter(|number| number.is_finite())
         .map(|number| number.max(0.0).ceil() as usize)
         .ok_or_else(|| de::Error::custom("a number is expected"))

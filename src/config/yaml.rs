@@ -1,167 +1,264 @@
-//! Reads YAML as Go's `yaml.v3` does, because LiveKit's files were written for that.
+//! Parses YAML into a [`Value`], and keeps each scalar's text and each key's line.
 //!
-//! The expected type decides what a scalar means: `yes` can be true, and `1234` can be a password.
+//! serde gives a scalar's text only to a caller that expects a string. A first pass therefore finds the scalars.
 
-use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{DeserializeOwned, IntoDeserializer, Visitor};
-use serde::{Deserialize as _, Deserializer};
-use serde_norway::{Error, Value};
+use std::collections::BTreeMap;
+use std::fmt;
 
-use crate::{ConfigError, text, value};
+use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_saphyr::{Spanned, Tagged};
 
-/// Parses the first document of `text`, and resolves its merge keys.
+use crate::ConfigError;
+use crate::files::BYTES_MAX;
+use crate::tree::{Map, Value};
+
+/// Maximum number of scalars, lists and maps, with those that aliases repeat.
+const NODES_MAX: usize = 200_000;
+/// The deepest keys whose lines are kept. No setting has a longer path.
+const DEPTH_MAX: usize = 6;
+/// The longest path whose line is kept, in bytes.
+const PATH_BYTES_MAX: usize = 256;
+
+/// The first document of a YAML text, with its merge keys resolved.
+#[derive(Debug, Default)]
+pub struct Document {
+    /// The content.
+    pub root: Value,
+    /// The line of each key, by its dotted path.
+    pub(crate) lines: BTreeMap<String, u64>,
+    /// Whether another document follows.
+    pub(crate) has_more: bool,
+}
+
+/// Parses the first document of `text`.
 ///
 /// # Errors
-/// The text is not YAML. The error names `origin`.
-pub fn parse(origin: &str, text: &str) -> Result<Value, ConfigError> {
-    let text: String = text.split_inclusive('\n').map(quote_long_number).collect();
-    let first = serde_norway::Deserializer::from_str(&text).next();
-    let parsed = first.map_or(Ok(Value::Null), Value::deserialize);
-    parsed
-        .and_then(|mut root| root.apply_merge().map(|()| root))
-        .map_err(|error| ConfigError::Yaml {
-            origin: origin.to_owned(),
-            reason: error.to_string(),
-        })
-}
-
-/// Quotes a secret that has only digits. The parser would refuse or round a number beyond 64 bits.
-fn quote_long_number(line: &str) -> String {
-    match line
-        .split_once(": ")
-        .and_then(|(_, rest)| rest.split_whitespace().next())
-    {
-        Some(word)
-            if word.bytes().all(|byte| byte.is_ascii_digit()) && word.parse::<u64>().is_err() =>
-        {
-            line.replacen(&format!(" {word}"), &format!(" '{word}'"), 1)
-        }
-        _ => line.to_owned(),
-    }
-}
-
-/// Deserializes the tree. A key without a value has its default. An error names the offending key.
-pub(crate) fn deserialize<T: DeserializeOwned + Default>(root: &Value) -> Result<T, ConfigError> {
-    if root.is_null() {
-        return Ok(T::default());
-    }
-    serde_path_to_error::deserialize(Untyped(root.clone())).map_err(|error| {
-        let reason = value::requirement(error.inner().to_string());
-        ConfigError::value(&error.path().to_string(), reason)
+/// The text is not YAML, or is too large. The error names `origin`.
+pub fn parse(origin: &str, text: &str) -> Result<Document, ConfigError> {
+    let mut document = Document::default();
+    let mut shape = Shape::Null;
+    let parsed = read_first(text, |deserializer| {
+        Shape::deserialize(deserializer).map(|found| shape = found)
     })
-}
-
-/// Whether a value is what a template leaves for an unset variable.
-pub(crate) fn is_unset(value: &Value) -> bool {
-    value.is_null() || value.as_str() == Some("")
-}
-
-/// Reads the booleans of YAML 1.1 and of Go's flags.
-pub(crate) fn boolean(value: &Value) -> Option<bool> {
-    match &*text(value)?.to_lowercase() {
-        "true" | "t" | "yes" | "y" | "on" | "1" => Some(true),
-        "false" | "f" | "no" | "n" | "off" | "0" => Some(false),
-        _ => None,
-    }
-}
-
-struct Untyped(Value);
-
-impl Untyped {
-    /// Helm writes large whole numbers as `1e+06`.
-    fn whole_number(self) -> Value {
-        let number = text(&self.0).and_then(|text| text.replace('_', "").parse::<f64>().ok());
-        match number {
-            Some(number) if !self.0.is_u64() && number.fract() == 0.0 => (number as i64).into(),
-            _ => self.0,
+    .and_then(|_| {
+        read_first(text, |deserializer| {
+            let reader = Reader {
+                shape: &shape,
+                path: Some((0, "")),
+                lines: &mut document.lines,
+            };
+            reader
+                .deserialize(deserializer)
+                .map(|root| document.root = root)
+        })
+    });
+    document.has_more = parsed.map_err(|error| {
+        let line = error.location().map(|at| at.line());
+        let reason = match error.budget_breach() {
+            Some(_) => {
+                "it is nested too deeply, or expands to more than 16 MiB or 200,000 values".into()
+            }
+            None => error.render_with_formatter(&serde_saphyr::UserMessageFormatter),
+        };
+        ConfigError::Yaml {
+            origin: origin.to_owned(),
+            reason: reason + &hint(text, line),
         }
+    })?;
+    Ok(document)
+}
+
+/// Runs `read` on the first document. Returns whether there is a second one.
+fn read_first(
+    text: &str,
+    read: impl FnOnce(serde_saphyr::Deserializer<'_, '_>) -> Result<(), serde_saphyr::Error>,
+) -> Result<bool, serde_saphyr::Error> {
+    // A snippet could show a secret.
+    let options = serde_saphyr::options! {
+        with_snippet: false,
+        strict_booleans: true,
+        leading_zero_numbers_as_strings: true,
+        allow_numeric_underscores: false,
+        non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
+        budget: serde_saphyr::budget! {
+            max_total_scalar_bytes: BYTES_MAX,
+            max_nodes: NODES_MAX,
+        },
+    };
+    match serde_saphyr::with_deserializer_from_str_with_options(text, options, read) {
+        Err(serde_saphyr::Error::MultipleDocuments { .. }) => Ok(true),
+        result => result.map(|()| false),
     }
 }
 
-impl IntoDeserializer<'_, Error> for Untyped {
-    type Deserializer = Self;
+/// Names white space that looks right, in a text that has caused an error. `near` is the error's line.
+pub(crate) fn hint(text: &str, near: Option<u64>) -> String {
+    let describe = |(number, line): (u64, &str)| {
+        let code = line.split('#').next()?;
+        if code.trim_start_matches(' ').starts_with('\t') && !code.trim().is_empty() {
+            Some(format!(
+                "; line {number} is indented with a tab: use spaces"
+            ))
+        } else if code.contains('\u{a0}') {
+            Some(format!(
+                "; line {number} has a no-break space (U+00A0): type a plain space instead"
+            ))
+        } else {
+            None
+        }
+    };
+    let lines = (1..).zip(text.lines());
+    let mut close = lines.filter(|(number, _)| near.is_none_or(|near| near.abs_diff(*number) <= 2));
+    close.find_map(describe).unwrap_or_default()
+}
 
-    fn into_deserializer(self) -> Self {
-        self
+/// A document without its texts.
+enum Shape {
+    Null,
+    Text,
+    /// A number or a boolean, as YAML resolves it.
+    Plain(String),
+    /// The same with a tag such as `!!int`, which makes its spelling irrelevant.
+    Tagged(String),
+    List(Vec<Self>),
+    Map(Vec<Self>),
+}
+
+impl<'de> Deserialize<'de> for Shape {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(match Tagged::deserialize(deserializer)? {
+            Tagged(Untagged(Self::Plain(text)), Some(_)) => Self::Tagged(text),
+            Tagged(Untagged(shape), _) => shape,
+        })
     }
 }
 
-macro_rules! whole_numbers {
-    ($($method:ident)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.whole_number().$method(visitor)
+struct Untagged(Shape);
+
+impl<'de> Deserialize<'de> for Untagged {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Shape::Null).map(Self)
+    }
+}
+
+macro_rules! plain {
+    ($($method:ident($kind:ty))*) => {$(
+        fn $method<E>(self, value: $kind) -> Result<Self, E> {
+            Ok(Self::Plain(value.to_string()))
         }
     )*};
 }
 
-impl<'de> Deserializer<'de> for Untyped {
-    type Error = Error;
+impl<'de> Visitor<'de> for Shape {
+    type Value = Self;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.0 {
-            Value::Sequence(items) => visitor.visit_seq(SeqDeserializer::new(
-                items.into_iter().filter(|one| !one.is_null()).map(Self),
-            )),
-            Value::Mapping(map) => visitor.visit_map(MapDeserializer::new(
-                map.into_iter().map(|(key, value)| (Self(key), Self(value))),
-            )),
-            scalar => scalar.deserialize_any(visitor),
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a scalar, a list or a map")
+    }
+
+    plain! {
+        visit_bool(bool) visit_f64(f64) visit_i64(i64) visit_u64(u64) visit_i128(i128) visit_u128(u128)
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<Self, E> {
+        Ok(Self::Text)
+    }
+
+    fn visit_unit<E>(self) -> Result<Self, E> {
+        Ok(Self::Null)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self, A::Error> {
+        let items = std::iter::from_fn(|| list.next_element().transpose());
+        items.collect::<Result<_, _>>().map(Self::List)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self, A::Error> {
+        let entries = std::iter::from_fn(|| map.next_entry::<IgnoredAny, _>().transpose());
+        let values = entries.map(|entry| entry.map(|(_, value)| value));
+        values.collect::<Result<_, _>>().map(Self::Map)
+    }
+}
+
+/// Reads a node whose shape is known.
+struct Reader<'a> {
+    shape: &'a Shape,
+    /// The node's depth and dotted path, if the lines of its keys are needed.
+    path: Option<(usize, &'a str)>,
+    lines: &'a mut BTreeMap<String, u64>,
+}
+
+impl<'de> DeserializeSeed<'de> for Reader<'_> {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        match self.shape {
+            Shape::Null => IgnoredAny::deserialize(deserializer).map(|_| Value::Null),
+            Shape::Text => String::deserialize(deserializer).map(Value::Text),
+            Shape::Tagged(text) => {
+                IgnoredAny::deserialize(deserializer).map(|_| Value::scalar(text))
+            }
+            Shape::Plain(meaning) => {
+                let text = String::deserialize(deserializer)?;
+                Ok(match Value::scalar(meaning) {
+                    value if text == *meaning => value,
+                    value => Value::Spelled(text, value.into()),
+                })
+            }
+            Shape::List(_) | Shape::Map(_) => deserializer.deserialize_any(self),
         }
     }
+}
 
-    fn deserialize_struct<V: Visitor<'de>>(
-        mut self,
-        _: &str,
-        _: &[&str],
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        let Value::Mapping(map) = &mut self.0 else {
-            return self.0.deserialize_map(visitor);
-        };
-        map.retain(|_, value| !is_unset(value));
-        self.deserialize_any(visitor)
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        variants: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        self.0.deserialize_enum(name, variants, visitor)
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        _: &str,
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        visitor.visit_newtype_struct(self)
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if self.0.is_null() {
-            visitor.visit_none()
-        } else {
-            visitor.visit_some(self)
+impl<'a> Reader<'a> {
+    fn children(&self) -> &'a [Shape] {
+        match self.shape {
+            Shape::List(children) | Shape::Map(children) => children,
+            Shape::Null | Shape::Text | Shape::Plain(_) | Shape::Tagged(_) => &[],
         }
     }
+}
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        boolean(&self.0)
-            .map_or(self.0, Value::Bool)
-            .deserialize_bool(visitor)
+impl<'de> Visitor<'de> for Reader<'_> {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list or a map")
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        text(&self.0)
-            .map_or(self.0, Value::String)
-            .deserialize_string(visitor)
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
+        let mut items = Vec::new();
+        for shape in self.children() {
+            let lines = &mut *self.lines;
+            items.extend(list.next_element_seed(Reader {
+                shape,
+                path: None,
+                lines,
+            })?);
+        }
+        list.next_element::<IgnoredAny>()?;
+        Ok(Value::List(items))
     }
 
-    whole_numbers!(deserialize_u16 deserialize_u32 deserialize_u64 deserialize_i32 deserialize_i64);
-
-    serde::forward_to_deserialize_any! {
-        i8 i16 u8 f32 f64 char str bytes byte_buf unit unit_struct seq tuple tuple_struct map identifier ignored_any
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        let mut entries = Map::new();
+        let mut shapes = self.children().iter();
+        while let Some(key) = map.next_key::<Spanned<Option<String>>>()? {
+            let name = key.value.unwrap_or_default();
+            let shape = shapes
+                .next()
+                .ok_or_else(|| de::Error::custom("a map has changed"))?;
+            let own = self
+                .path
+                .map(|(depth, parent)| (depth + 1, crate::strict::join(parent, &name)));
+            let own =
+                own.filter(|(depth, path)| *depth <= DEPTH_MAX && path.len() <= PATH_BYTES_MAX);
+            let path = own.as_ref().map(|(depth, path)| (*depth, path.as_str()));
+            let lines = &mut *self.lines;
+            lines.extend(path.map(|(_, path)| (path.to_owned(), key.referenced.line())));
+            entries.insert(name, map.next_value_seed(Reader { shape, path, lines })?);
+        }
+        Ok(Value::Map(entries))
     }
 }

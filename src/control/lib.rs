@@ -45,6 +45,7 @@ pub mod pressure;
 pub mod rebalance;
 pub mod reconcile;
 pub mod regions;
+pub mod resume;
 pub mod single;
 pub mod stats;
 pub mod takeover;

@@ -5,6 +5,7 @@
 //! client's connection on. See `docs/adr/colocation.md`.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use flotilla_model::State;
 use flotilla_model::cluster::{Node, NodeState};
@@ -15,7 +16,6 @@ use flotilla_model::routing::weight;
 use thiserror::Error;
 
 use crate::pressure::{Cause, FULL, OVERLOADED, Pressure};
-use crate::rebalance::has_spare_peer;
 
 /// Number of nodes that a client is offered to before the region counts as full.
 const CANDIDATES_MAX: usize = 8;
@@ -29,7 +29,7 @@ pub struct Arrival<'a> {
     pub room: &'a RoomName,
     /// The client's identity if it resumes, or `None` if it joins.
     pub resumes: Option<&'a Identity>,
-    /// The node that has asked the client to move. See [`crate::rebalance`] and [`is_avoided`].
+    /// The node that has asked the client to move. See [`crate::rebalance`].
     pub leaves: Option<NodeId>,
 }
 
@@ -40,8 +40,8 @@ pub enum Demand {
     Join,
     /// A full reconnect or a room move, with a token that a node has refreshed.
     Rejoin,
-    /// A resume, or the replacement of the client's own session on this node.
-    Continue,
+    /// The replacement of the client's own session on this node.
+    Replace,
 }
 
 /// A node's load and limits, as far as they concern one room. A limit of 0 is off.
@@ -124,8 +124,8 @@ pub fn fullness(node: Occupancy, demand: Demand) -> Option<Full> {
         Stage::Running => node.pressure.percent >= OVERLOADED,
     };
     match demand {
-        // Native clients try to resume only once, and a replaced session adds no load.
-        Demand::Continue => None,
+        // A replaced session adds no load.
+        Demand::Replace => None,
         _ if (1..=node.sessions).contains(&node.sessions_max) => Some(Full::Sessions),
         // Some SDKs need a full reconnect for a takeover, so the load must not refuse it.
         Demand::Rejoin => None,
@@ -135,6 +135,23 @@ pub fn fullness(node: Occupancy, demand: Demand) -> Option<Full> {
             (node.has_backlog && node.stage == Stage::New).then_some(Full::Pressure(Cause::Commits))
         }
     }
+}
+
+/// The subscriptions that the joins of a node may be setting up at once, for each of its shards.
+pub const JOIN_WORK_MAX: u32 = 512;
+/// A join with fewer new subscriptions needs no turn, so a large meeting delays no call.
+const JOIN_WORK_MIN: usize = 32;
+/// How long a join waits for its turn. Native SDKs give up after 5 s.
+pub const TURN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the share of [`JOIN_WORK_MAX`] that a join to `room` on `node` takes, or `None` if it needs no turn.
+#[must_use]
+pub fn join_work(room: &Room, node: NodeId, (subscribes, publishes): (bool, bool)) -> Option<u32> {
+    let tracks = room.publishers.len();
+    let here = room.homes.get(&node).map_or(0, |count| *count as usize);
+    // Most tokens allow publishing. Where few have published, the newcomer is unlikely to.
+    let work = tracks * usize::from(subscribes) + here.min(tracks) * usize::from(publishes);
+    (work >= JOIN_WORK_MIN).then(|| work.min(JOIN_WORK_MAX as usize) as u32)
 }
 
 /// Whether `room`, with `joining` more participants, is small enough for one node of this region.
@@ -211,36 +228,6 @@ pub fn candidates(
     ids.take(CANDIDATES_MAX).collect()
 }
 
-/// Whether resumes should avoid their `home`, which has lost its lease and has asked its clients to resume elsewhere.
-///
-/// A home that lacks CPU time would take seconds to decline each resume. If no peer is spare, the cause is rather the region's.
-pub fn is_avoided(
-    state: &State,
-    home: NodeId,
-    pressure_of: impl Fn(NodeId) -> Option<Pressure>,
-) -> bool {
-    pressure_of(home).is_some_and(lacks_cpu) && has_spare_peer(state, home, pressure_of)
-}
-
-/// Whether a node is full for lack of CPU time. A starved node reports either cause in turn.
-fn lacks_cpu(own: Pressure) -> bool {
-    own.percent >= FULL && matches!(own.cause, Cause::Media | Cause::CpuLimit)
-}
-
-/// Whether `node` should get no clients from a load balancer, because it lacks CPU time even without load.
-/// It `has_load` with any session, or by [`crate::pressure::Gauge::has_load`].
-///
-/// It would pass them on, but take seconds for that. `reported` is each node's last pressure: a starved node hears
-/// its peers so late that they often look unreachable. The node with the lowest pressure is never starved.
-pub fn is_starved(
-    state: &State,
-    node: NodeId,
-    has_load: bool,
-    reported: impl Fn(NodeId) -> Option<Pressure>,
-) -> bool {
-    !has_load && reported(node).is_some_and(lacks_cpu) && has_spare_peer(state, node, reported)
-}
-
 /// Whether `node` should pass on a resume that it got from `forwarder`. `home` is the healthy node that serves the client.
 ///
 /// A sick forwarder's copy of the log may be too old to name that home. The room would then move a second time.
@@ -258,11 +245,10 @@ pub fn is_misdirected(
 mod tests {
     use flotilla_model::cluster::LossCause;
     use flotilla_model::command::{Command, LoggedCommand};
-    use flotilla_model::fixture::{join, node};
+    use flotilla_model::fixture::{join, node, publish, track};
     use flotilla_model::id::{BootId, RequestId, UnixMillis};
 
     use super::*;
-    use crate::pressure::SPARE;
 
     fn apply(state: &mut State, command: Command) {
         let entry = LoggedCommand {
@@ -355,7 +341,7 @@ mod tests {
                 .zip(joins)
             {
                 let refuses = |demand| fullness(Occupancy { stage, ..node }, demand).is_some();
-                let answers = [Demand::Join, Demand::Rejoin, Demand::Continue].map(refuses);
+                let answers = [Demand::Join, Demand::Rejoin, Demand::Replace].map(refuses);
                 assert_eq!(answers, [join, rejoin, false], "{node:?}, {stage:?}");
             }
         }
@@ -392,59 +378,6 @@ mod tests {
             assert_eq!(
                 candidates(&state, arrival, up_to, pressure_of)[0],
                 NodeId(expected)
-            );
-        }
-    }
-
-    /// Returns the pressures of a region in which only node 1 differs from its peers.
-    fn beside(own: Pressure, peers: u32) -> impl Fn(NodeId) -> Option<Pressure> {
-        move |node| match node.0 {
-            1 => Some(own),
-            _ => Some(Pressure::new(peers, Cause::Media)),
-        }
-    }
-
-    #[test]
-    fn resume_through_a_peer_avoids_only_a_home_without_cpu_time_beside_a_spare_peer() {
-        let state = region(&[1, 1]);
-        for (percent, cause, peers, stays) in [
-            (OVERLOADED, Cause::Media, SPARE - 1, false),
-            (OVERLOADED, Cause::Media, SPARE, true),
-            (FULL, Cause::CpuLimit, 0, false),
-            (FULL - 1, Cause::Media, 0, true),
-            // All nodes report this without a quorum.
-            (100, Cause::Commits, 0, true),
-        ] {
-            let pressure_of = beside(Pressure::new(percent, cause), peers);
-            let arrival = Arrival {
-                node: NodeId(2),
-                room: &"room".into(),
-                resumes: Some(&"p0".into()),
-                leaves: is_avoided(&state, NodeId(1), &pressure_of).then_some(NodeId(1)),
-            };
-            let first = candidates(&state, arrival, 16, pressure_of)[0];
-            assert_eq!(first == NodeId(1), stays, "{percent}, {cause:?}, {peers}");
-        }
-    }
-
-    #[test]
-    fn node_is_starved_only_without_load_and_beside_a_spare_peer() {
-        let state = region(&[]);
-        for (percent, cause, has_load, peers, expected) in [
-            (FULL, Cause::CpuLimit, false, SPARE - 1, true),
-            (100, Cause::Media, false, 0, true),
-            (100, Cause::Media, true, 0, false),
-            (100, Cause::Media, false, SPARE, false),
-            (FULL - 1, Cause::CpuLimit, false, 0, false),
-            // These nodes pass clients on in time. The first has recovered from its fault.
-            (FULL, Cause::Disk, false, 0, false),
-            (FULL, Cause::DiskSpace, false, 0, false),
-        ] {
-            let reported = beside(Pressure::new(percent, cause), peers);
-            assert_eq!(
-                is_starved(&state, NodeId(1), has_load, reported),
-                expected,
-                "{percent}, {cause:?}, {has_load}, {peers}"
             );
         }
     }
@@ -488,6 +421,22 @@ mod tests {
         assert_eq!(choices(&state, "new", None, 0), [2, 3, 4, 5]);
         assert_eq!(choices(&state, "room", Some("p2"), 3), [4; 4]);
         assert_eq!(choices(&state, "room", Some("p2"), 2), [2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn only_a_join_with_many_subscriptions_needs_a_turn() {
+        let mut state = region(&[1; 40]);
+        let room = &state.rooms[&RoomName::from("room")];
+        assert_eq!(join_work(room, NodeId(1), (true, true)), None);
+        for number in 0..20 {
+            let track = track(&format!("TR_{number}"));
+            apply(&mut state, publish("room", &format!("p{number}"), track));
+        }
+        let room = &state.rooms[&RoomName::from("room")];
+        assert_eq!(join_work(room, NodeId(1), (true, true)), Some(40));
+        assert_eq!(join_work(room, NodeId(1), (false, true)), None);
+        assert_eq!(join_work(room, NodeId(1), (true, false)), None);
+        assert_eq!(join_work(room, NodeId(2), (true, true)), None);
     }
 
     #[test]

@@ -13,21 +13,13 @@
 //!
 //! Waiting times are medians of two seconds, so a single stall changes nothing. A new participant's
 //! expected load counts before its media starts. The file cache counts as free memory. `sessions`,
-//! `commits`, `limits` and `disk_space` give at most 70, `cpu_limit` 80, and `memory` 90.
-//!
-//! A node is *starved* if it lacks CPU time with at most 1,000 datagrams a second on each media
-//! thread. It would take seconds even to pass a client on. So it fails `/readyz` once it has no
-//! participant, has got at most 0.02 cores for 10 s, and another node is below [`SPARE`]. No flood
-//! of requests can cause that on a healthy node.
+//! `commits`, `limits` and `disk_space` give at most 70, and `cpu_limit` and `memory` 90.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use quota::Quota;
-
 pub mod backlog;
-mod quota;
 pub mod shard;
 pub mod shed;
 pub mod sickness;
@@ -47,18 +39,20 @@ pub const DEGRADED: u32 = 95;
 /// The pressure at which calls suffer.
 pub const MAX: u32 = 100;
 
+/// The lowest CPU limit with which a node can carry calls and take over those of a peer.
+pub const CORES_MIN: f64 = 0.5;
+
 /// Number of samples whose median is a waiting time's figure.
 const SAMPLES: usize = 10;
 /// The sessions' waiting time in milliseconds, and its pressure. A flood of requests must not refuse running rooms' joins.
 const SESSION_WAIT: [(u64, u32); 2] = [(0, 0), (250, FULL)];
-/// Period over which the byte rate is averaged, as in LiveKit.
+/// Period over which the CPU use and, as in LiveKit, the byte rate are averaged.
+/// A node that has filled its CPU limit stays full as long.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
-/// The most CPU time that a process without load uses, in microseconds per second. An idle node uses less than half.
-const IDLE_CPU_MAX: u64 = 20_000;
-/// Period over which that CPU time is averaged.
-const IDLE_WINDOW: Duration = Duration::from_secs(2);
-/// Load can show in the pressure for this long after its end. A node without sessions reads its quota only every 5 s.
-const LOAD_HOLD: Duration = Duration::from_secs(10);
+/// Period of the recent CPU use. Joins cost much for a moment, so it counts less than that in [`RATE_WINDOW`].
+const CPU_WINDOW: Duration = Duration::from_secs(2);
+/// The use of a CPU limit, in percent, from which a node saves CPU time. It does so until the use has halved.
+const SAVING_FROM: u32 = 50;
 /// Free bytes of a memory limit at which a node is full, unless a fifth of the limit is less.
 const MEMORY_RESERVE: u64 = 256 << 20;
 /// Free bytes of the disk at which a node is full. The changes of running calls need them.
@@ -206,18 +200,6 @@ impl Pressure {
     }
 }
 
-/// How a CPU quota affects a node.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum CpuLimit {
-    /// The node has no quota, or does not reach it.
-    #[default]
-    Below,
-    /// The media threads pause between reads. The kernel delays the node in most periods.
-    Reached,
-    /// The node also takes over another node's calls. The kernel may stop it for several periods in a row.
-    Takeover,
-}
-
 /// A node's configured limits. A limit of 0 is off.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Limits {
@@ -234,8 +216,8 @@ pub struct Limits {
 /// What the operating system allows the process, and how much of that it uses.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct Resources {
-    /// The process's total CPU time, and its cgroups' lowest quota in cores. What others use of it shows as waiting time.
-    pub cpu: Option<(Duration, f64)>,
+    /// The cgroups' lowest CPU quota. What other processes use of it shows as waiting time.
+    pub cores: Option<f64>,
     /// The used bytes and the limit of the cgroup with the least free memory. Reclaimable memory is not used.
     pub memory: Option<(u64, u64)>,
     /// Free bytes on the disk of the data directory.
@@ -267,13 +249,16 @@ pub struct Gauge {
     session_waits: Median,
     /// The number of sessions that the measurements reflect, and when that was updated.
     measured_sessions: (f64, Instant),
-    quota: Quota,
     bytes: Rate,
     /// The share of `limit.num_tracks` or `limit.bytes_per_sec`.
     traffic_percent: u32,
-    cpu_time: Rate,
-    /// When the process last used more than [`IDLE_CPU_MAX`].
-    loaded_at: Option<Instant>,
+    cpu_time: [Rate; 2],
+    /// See [`Resources::cores`].
+    cores: Option<f64>,
+    /// When the node last used so much of that as to be full.
+    filled_at: Option<Instant>,
+    /// See [`Self::saves_cpu`].
+    saves_cpu: bool,
 }
 
 impl Gauge {
@@ -285,11 +270,12 @@ impl Gauge {
             percent: Default::default(),
             session_waits: Median::default(),
             measured_sessions: (0.0, now),
-            quota: Quota::default(),
             bytes: Rate::default(),
             traffic_percent: 0,
-            cpu_time: Rate::default(),
-            loaded_at: None,
+            cpu_time: Default::default(),
+            cores: None,
+            filled_at: None,
+            saves_cpu: false,
         }
     }
 
@@ -304,10 +290,13 @@ impl Gauge {
         if self.limits.shard_load_percent > 0 {
             let wait = sample.session_wait.as_millis() as u64;
             self.session_waits.push(scale(wait, &SESSION_WAIT));
-        }
-        let cpu_time = sample.cpu_time.as_micros() as u64;
-        if self.cpu_time.sample(now, cpu_time, IDLE_WINDOW) > IDLE_CPU_MAX {
-            self.loaded_at = Some(now);
+            let cpu_time = sample.cpu_time.as_micros() as u64;
+            let [lasting, recent] = &mut self.cpu_time;
+            let used = [(lasting, RATE_WINDOW), (recent, CPU_WINDOW)].map(|(rate, window)| {
+                let used = rate.sample(now, cpu_time, window) as f64 / 1e6;
+                self.cores.map_or(0.0, |cores| 100.0 * used / cores) as u32
+            });
+            self.sample_cpu(now, used);
         }
         let sessions = share(sample.sessions as u64, self.limits.sessions);
         self.set(Cause::Media, sample.shard_percent);
@@ -320,21 +309,30 @@ impl Gauge {
         }
     }
 
-    /// Whether the process has lately used so much CPU time that requests or a flood may be the cause of its pressure.
+    /// Joins are part of the use, so it falls as soon as the node refuses them. Without a hold, the node would
+    /// admit some people of each meeting, and refuse the others.
+    fn sample_cpu(&mut self, now: Instant, [lasting, recent]: [u32; 2]) {
+        let percent = lasting.max(recent.saturating_sub(OVERLOADED - FULL));
+        if percent >= FULL {
+            self.filled_at = Some(now);
+        }
+        let is_held = self.filled_at.is_some_and(|at| now < at + RATE_WINDOW);
+        self.set(
+            Cause::CpuLimit,
+            percent.clamp(FULL * u32::from(is_held), OVERLOADED),
+        );
+        self.saves_cpu = recent >= SAVING_FROM / (1 + u32::from(self.saves_cpu));
+    }
+
+    /// Returns whether media threads should read as rarely as `rtc.read_interval` can allow.
     #[must_use]
-    pub fn has_load(&self, now: Instant) -> bool {
-        self.loaded_at.is_some_and(|at| now < at + LOAD_HOLD)
+    pub const fn saves_cpu(&self) -> bool {
+        self.saves_cpu
     }
 
     /// Records what the operating system reports.
-    pub fn sample_resources(&mut self, now: Instant, resources: Resources) {
-        let quota = if self.limits.shard_load_percent > 0 {
-            resources.cpu
-        } else {
-            None
-        };
-        let is_shedding = self.of(Cause::Media).percent >= PAUSING;
-        self.quota.sample(now, quota, is_shedding);
+    pub fn sample_resources(&mut self, resources: Resources) {
+        self.cores = resources.cores;
         let memory = resources.memory.map_or(0, |(used, limit)| {
             let reserve = MEMORY_RESERVE.min(limit / 5);
             scale(
@@ -350,10 +348,6 @@ impl Gauge {
             let lacking = (8 * DISK_RESERVE).saturating_sub(free);
             scale(lacking, &[(0, 0), (7 * DISK_RESERVE, FULL)])
         });
-        // While a node is lost, its calls need the CPU time that the longest pauses save. So no new call gets it.
-        let is_reserved = self.quota.has_lost_node() && self.quota.is_at_last_step();
-        let least = if is_reserved { FULL } else { 0 };
-        self.set(Cause::CpuLimit, self.quota.percent().max(least));
         self.set(Cause::Memory, memory);
         self.set(Cause::DiskSpace, disk);
     }
@@ -369,51 +363,6 @@ impl Gauge {
     #[must_use]
     pub const fn has_reached_limit(&self) -> bool {
         self.traffic_percent >= FULL
-    }
-
-    /// Returns how long the media threads should pause between reads, so that the node stays within its CPU quota.
-    #[must_use]
-    pub const fn read_pause(&self) -> Duration {
-        self.quota.read_pause()
-    }
-
-    /// Returns how the CPU quota affects this node at `now`.
-    #[must_use]
-    pub fn cpu_limit(&self, now: Instant) -> CpuLimit {
-        self.quota.cpu_limit(now)
-    }
-
-    /// Returns the least time between two restores or resumes, or `None` unless the node is near its CPU quota.
-    /// All at once, they would use up the quota, and the kernel would throttle the media threads too.
-    #[must_use]
-    pub fn turn_interval(&self) -> Option<Duration> {
-        self.quota.turn_interval()
-    }
-
-    /// Records whether a node of the region is lost. Its takeover needs the reserve of the CPU quota at once.
-    pub fn sample_region(&mut self, now: Instant, has_lost_node: bool) {
-        self.quota.sample_region(now, has_lost_node);
-    }
-
-    /// Records that this node has started in a region with calls. The rooms that move here may use the reserve too.
-    pub fn expect_rooms(&mut self, now: Instant) {
-        self.quota.expect_rooms(now);
-    }
-
-    /// Returns the least pressure by which the media threads shed, because they share the CPU quota with signalling.
-    /// `blocks_turns` tells whether a restore or resume waits for them.
-    ///
-    /// At [`PAUSING`], no paused room continues. At [`MAX`], the rooms that have arrived pause before the running
-    /// ones are late. That needs a lost node, so that a flood of requests alone pauses no room.
-    #[must_use]
-    pub fn shedding(&self, blocks_turns: bool) -> u32 {
-        let starves_signalling = !self.read_pause().is_zero()
-            && (blocks_turns || self.of(Cause::Sessions).percent >= FULL);
-        if self.quota.has_lost_node() && (starves_signalling || self.quota.is_used_up()) {
-            MAX
-        } else {
-            self.quota.percent()
-        }
     }
 
     /// Returns the figure of one cause.
@@ -446,10 +395,10 @@ impl Gauge {
         };
         let growing = [
             Pressure::new(shard_percent, Cause::Media),
-            self.of(Cause::CpuLimit),
             self.of(Cause::Memory),
         ];
-        let others = [Cause::Sessions, Cause::DiskSpace].map(|cause| self.of(cause));
+        let others =
+            [Cause::Sessions, Cause::CpuLimit, Cause::DiskSpace].map(|cause| self.of(cause));
         let faults = [Cause::Disk, Cause::Log].map(|cause| self.of(cause));
         (growing.map(project).into_iter().chain(others))
             .chain(faults.into_iter().filter(|fault| fault.is_sick()))

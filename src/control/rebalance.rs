@@ -3,9 +3,8 @@
 //! The node asks a room's clients to resume, and passes their resumes on ([`crate::placement`]). It serves each
 //! client until another node has taken over. `node/control/rebalance.rs` calls [`Plan`].
 //!
-//! Rooms leave a node that is sick, is overloaded by media, has paused rooms, or reads media only
-//! every 180 ms. Paused rooms go first, and then those that arrived last. A room with most of a
-//! thread's load stays, unless the node is starved.
+//! Rooms leave a node that is sick, is overloaded by media, or has paused rooms. Paused rooms go first,
+//! and then those that arrived last. A room with most of a thread's load stays.
 //!
 //! Unless the node is sick, the highest share that applies limits the rooms that move at once:
 //!
@@ -145,17 +144,6 @@ pub fn targets(
     serving
         .map(|one| one.id)
         .filter(move |id| *id != node && pressure_of(*id).is_some_and(has_room))
-}
-
-/// Whether a peer of `node` could take rooms from an overloaded node.
-pub fn has_spare_peer(
-    state: &State,
-    node: NodeId,
-    pressure_of: impl Fn(NodeId) -> Option<Pressure>,
-) -> bool {
-    targets(state, node, Reason::Load, pressure_of)
-        .next()
-        .is_some()
 }
 
 impl Plan {

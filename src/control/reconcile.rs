@@ -45,7 +45,7 @@ pub struct Reconciler {
     nodes: State,
     /// Lost nodes that have already been reported to the shards.
     lost: BTreeSet<NodeId>,
-    /// Configured relays by room and shard index. A track also has relays on the shards of viewers,
+    /// Configured relays by room and shard index. A track also has relays on the shards of viewers and spread participants,
     /// and on that of a room to which it is forwarded.
     rooms: HashMap<RoomName, BTreeMap<usize, ShardRelays>>,
 }
@@ -132,6 +132,12 @@ impl Reconciler {
                     RoomEvent::ParticipantMoved {
                         participant: one, ..
                     } if !one.forwards.is_empty() => _ = rooms.insert(room),
+                    RoomEvent::ParticipantJoined(one)
+                        if one.presence.is_spread.is_some() && self.shards.len() > 1 =>
+                    {
+                        rooms.insert(room);
+                        rooms.extend(sources(state, room));
+                    }
                     // These can change the relays between this node's shards.
                     RoomEvent::AudienceNodesChanged
                     | RoomEvent::TrackPublished { .. }
@@ -457,16 +463,13 @@ impl Reconciler {
 
     /// Returns the shard that serves `publisher`, if this node is its home.
     fn publishing_shard(&self, room: &RoomName, publisher: &Participant) -> Option<usize> {
-        let promoted = publisher.presence.shard.map(usize::from);
-        let promoted = promoted.filter(|shard| *shard < self.shards.len());
-        (publisher.home == self.node)
-            .then(|| promoted.unwrap_or_else(|| shard_of(room, self.shards.len())))
+        (publisher.home == self.node).then(|| publisher.shard(room, self.shards.len()))
     }
 
     /// Returns the shards on which the room can have subscribers.
     fn serving_shards(&self, room: &Room) -> Range<usize> {
-        let has_promoted = room.participants.counts().promoted > 0 && room.is_served_by(self.node);
-        if has_promoted || room.audience_nodes().contains(&self.node) {
+        let is_spread = room.participants.counts().spread > 0 && room.is_served_by(self.node);
+        if is_spread || room.audience_nodes().contains(&self.node) {
             return 0..self.shards.len();
         }
         let own = shard_of(&room.name, self.shards.len());

@@ -11,7 +11,7 @@ use flotilla_model::track::Track;
 
 use crate::backlog::Share;
 use crate::peer::credit::SendCredit;
-use crate::peer::sctp::{Confirmation, ReceiveLog};
+use crate::peer::sctp::{Confirmation, ReceiveLog, SentMessage, Tracking};
 use crate::peer::sdp::Parsed;
 use crate::peer::snapshot::{ParsedSnapshot, PathSnapshot, TransportSnapshot};
 
@@ -37,6 +37,8 @@ pub struct Restore {
     pub sequence: u32,
     /// The standbys' copies of the client's receive logs. Those of other associations are ignored.
     pub logs: Vec<ReceiveLog>,
+    /// The previous home's last messages to the client, from [`crate::event::Event::Sent`].
+    pub sent: Vec<SentMessage>,
 }
 
 /// The node that continues a connection's media if this node is lost.
@@ -121,6 +123,11 @@ pub enum Command {
     /// if the peer connection is not established.
     Export {
         /// The peer connection to checkpoint.
+        peer: PeerId,
+    },
+    /// Answers [`crate::event::Event::Echo`].
+    Echo {
+        /// The peer connection of the event.
         peer: PeerId,
     },
     /// Closes a peer connection and removes its tracks and subscriptions.
@@ -280,6 +287,8 @@ pub enum Command {
         /// delivers the message. Comes from [`crate::event::Event::Data`]. `None` if the sender is
         /// not a client.
         share: Option<Share>,
+        /// Lets a new home continue after this reliable message.
+        tracking: Option<Tracking>,
     },
     /// Answers [`crate::event::Event::Log`]. SACKs wait for this command. If it is lost, the event repeats.
     ConfirmLog {

@@ -10,6 +10,7 @@
 mod addresses;
 mod commands;
 mod flows;
+mod offers;
 mod output;
 pub(crate) mod peer;
 mod recorders;
@@ -51,9 +52,11 @@ use crate::relay::keys::RelaySecrets;
 use crate::relay::proxy::Direction;
 use crate::rtp::rtcp;
 use crate::stats::{Hop, HopSample, Stats};
+use crate::tick::postpone;
 use crate::transmit::TransmitQueue;
 
 use addresses::Addresses;
+use offers::{Admission, OfferQueue};
 use output::Batch;
 pub use output::Output;
 use peer::Peer;
@@ -206,6 +209,7 @@ pub struct Engine {
     pub(crate) ufrags: IdMap<String, PeerId>,
     pub(crate) addresses: Addresses,
     schedule: Schedule,
+    offers: OfferQueue,
     tracks: Tracks,
     pub(crate) router: Router,
     recorders: Recorders,
@@ -253,6 +257,7 @@ impl Engine {
             ufrags: IdMap::default(),
             addresses: Addresses::new(rng.next_u64()),
             schedule: Schedule::default(),
+            offers: OfferQueue::default(),
             tracks: Tracks::default(),
             router,
             recorders: Recorders::default(),
@@ -370,6 +375,13 @@ impl Engine {
         self.peers.get(&peer)?.transport.destination()
     }
 
+    /// Returns the number of tracked messages that a peer has acknowledged.
+    #[must_use]
+    pub fn acknowledged(&self, peer: PeerId) -> u64 {
+        let peer = self.peers.get(&peer);
+        peer.map_or(0, |peer| peer.transport.progress().delivered)
+    }
+
     /// Returns the cost of a peer's RTP and DTLS datagrams since the last call, in RTP packets.
     pub fn take_received(&mut self, peer: PeerId) -> u32 {
         let peer = self.peers.get_mut(&peer);
@@ -448,6 +460,12 @@ impl Engine {
                 self.reschedule(id);
             }
         }
+        while let Some(id) = self.offers.pop_due(now) {
+            if let Some(peer) = self.peers.get_mut(&id) {
+                peer.negotiation.release(now);
+                self.advance(now, id);
+            }
+        }
         self.standbys
             .handle_timeout(now, &mut self.rng, &mut self.transmits);
         self.drop_stale_entries();
@@ -471,6 +489,7 @@ impl Engine {
     pub fn deadline(&self) -> Option<Instant> {
         [
             self.standbys.deadline(),
+            self.offers.deadline(),
             self.schedule.next(),
             self.router.deadline(),
         ]
@@ -673,7 +692,8 @@ impl Engine {
         }
         let deadline = [
             is_backed_up.then_some(now),
-            peer.transport.deadline(),
+            peer.transport
+                .deadline_with(|due| postpone(self.started, now, due)),
             peer.negotiation.deadline(),
         ];
         peer.deadline = deadline.into_iter().flatten().min();
@@ -735,6 +755,7 @@ impl Engine {
                     });
                 }
                 TransportEvent::Log(update) => self.push_event(Event::Log { peer: id, update }),
+                TransportEvent::Sent(sent) => self.push_event(Event::Sent { peer: id, sent }),
                 TransportEvent::UfragRetired(ufrag) => {
                     self.ufrags.remove(&ufrag);
                 }
@@ -743,6 +764,21 @@ impl Engine {
     }
 
     fn negotiate(&mut self, now: Instant, id: PeerId) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        let tracks = peer.negotiation.large_change(now);
+        let admission = tracks.map(|tracks| self.offers.admit(now, id, tracks));
+        if admission == Some(Admission::Wait) {
+            peer.negotiation.defer(now);
+        }
+        self.negotiate_due(now, id);
+        if admission == Some(Admission::NegotiateAndEcho) {
+            self.push_event(Event::Echo { peer: id });
+        }
+    }
+
+    fn negotiate_due(&mut self, now: Instant, id: PeerId) {
         while let Some(peer) = self.peers.get_mut(&id) {
             match peer.negotiation.poll_due(now) {
                 None => return,

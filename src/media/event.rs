@@ -12,7 +12,7 @@ use crate::backlog::Share;
 use crate::codec::Codec;
 use crate::command::{Channel, PeerId};
 use crate::peer::credit::SendCredit;
-use crate::peer::sctp::{LogUpdate, Unreplicated};
+use crate::peer::sctp::{LogUpdate, SentMessage, Unreplicated};
 use crate::peer::snapshot::ConnectionSnapshot;
 
 /// An event emitted by the engine.
@@ -225,6 +225,19 @@ pub enum Event {
         peer: PeerId,
         /// What the standbys must store.
         update: Box<LogUpdate>,
+    },
+    /// A message with [`crate::peer::sctp::Tracking::is_reported`] has left. Tell the standbys at once.
+    Sent {
+        /// The recipient's peer connection.
+        peer: PeerId,
+        /// The message and its TSN.
+        sent: SentMessage,
+    },
+    /// Asks the session for [`crate::command::Command::Echo`], once it has handled the earlier events. The delay
+    /// sets the pace of large offers.
+    Echo {
+        /// The session's peer connection.
+        peer: PeerId,
     },
     /// Audio levels of recently active local tracks, emitted a few times per second.
     AudioLevels {

@@ -71,7 +71,7 @@ pub mod relay;
 pub mod rtp;
 pub mod send;
 pub mod stats;
-mod tick;
+pub mod tick;
 pub mod transmit;
 pub mod turn;
 pub mod wire;

@@ -251,12 +251,6 @@ impl State {
         remote.map(|node| node.formats.log).fold(local, u8::min)
     }
 
-    /// Whether all nodes of all regions can serve an audience. False during a rolling upgrade.
-    #[must_use]
-    pub fn supports_audience(&self) -> bool {
-        self.version_for(&Command::Noop) >= 13
-    }
-
     /// Whether all nodes of all regions read this encoding version. An older command may set a newer
     /// field only then.
     #[must_use]

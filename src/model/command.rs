@@ -118,9 +118,19 @@ pub struct Join {
     /// [`Rejection::AudienceOnly`]. Set only if [`Join::may_be_viewer`].
     #[cbor(n(16), tag(13))]
     pub audience_after: Option<u32>,
+    /// See [`Presence::is_spread`](crate::participant::Presence::is_spread). [`Command::Rejoin`] ignores it.
+    #[cbor(n(17), tag(19))]
+    pub is_spread: Option<bool>,
 }
 
 impl Join {
+    /// Spreads the participant if its room is large on its home, and all nodes can read that.
+    pub fn spread_in(&mut self, state: &crate::State) {
+        let here = (state.rooms.get(&self.room)).and_then(|room| room.homes.get(&self.home));
+        let is_large = here.is_some_and(|count| *count >= crate::routing::SPREAD_AFTER);
+        self.is_spread = (is_large && state.all_read(19)).then_some(true);
+    }
+
     /// Whether the client can be part of an audience: it is an ordinary client that may not publish
     /// tracks.
     #[must_use]

@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use crate::id::{Epoch, Identity, NodeId, RoomName, TrackSid, Version};
+use crate::State;
+use crate::id::{Epoch, Identity, NodeId, Revision, RoomName, TrackSid, UnixMillis, Version};
 use crate::participant::{LeaveReason, Participant};
 use crate::room::Room;
 use crate::track::Track;
@@ -117,4 +118,22 @@ pub enum RoomEvent {
     AudienceNodesChanged,
     /// The room's relay routes changed. This is always the command's last event for the room.
     RoutesChanged,
+}
+
+/// The effect of one applied command on the replicated state.
+#[derive(Clone, Debug)]
+pub struct Change {
+    /// The state's revision after this change. Each change increments it by one.
+    pub revision: Revision,
+    /// Index of the command's log entry. Commands of one batch share the index.
+    pub log_index: u64,
+    /// The leader's timestamp for the command. It never decreases between changes.
+    pub at: UnixMillis,
+    /// The events that the command produced, in order. May be empty.
+    pub events: Vec<Event>,
+    /// The replicated state before the Raft log entry that contains this command.
+    pub before: Arc<State>,
+    /// The replicated state after all commands of the same Raft log entry. Omits the request
+    /// deduplication table.
+    pub state: Arc<State>,
 }

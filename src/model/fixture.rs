@@ -97,6 +97,7 @@ pub fn join_of(room: &str, identity: &str, home: u64) -> Join {
         setup: None,
         owner: None,
         audience_after: None,
+        is_spread: None,
     }
 }
 

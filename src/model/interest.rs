@@ -127,13 +127,14 @@ fn has_shared_change(before: &State, state: &State) -> bool {
 
 impl LoggedCommand {
     /// Returns whether a busy leader may hold the command briefly, to share a log entry with others.
-    /// Joins, publications, subscriptions, mutes, takeovers and API calls are never held.
+    /// Joins, publications, mutes, takeovers and API calls are never held.
     #[must_use]
     pub fn may_wait(&self) -> bool {
         match &self.command {
             Command::Activate { .. }
             | Command::UpdateTrack { .. }
             | Command::UpdateParticipant { .. }
+            | Command::UpdateSubscriptions { .. }
             | Command::Leave { .. } => self.origin.is_some(),
             Command::Agent(command) => matches!(**command, AgentCommand::SetLoad(..)),
             Command::Expire => true,

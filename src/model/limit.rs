@@ -47,6 +47,8 @@ pub const ATTRIBUTES_BYTES_MAX: usize = 1 << 18;
 pub const DATA_BLOBS_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of tracks per participant.
 pub const TRACKS_MAX: usize = 256;
+/// Tracks that one client receives.
+pub const RECEIVED_TRACKS_MAX: usize = 1000;
 /// Maximum number of codecs per track.
 pub const CODECS_MAX: usize = 8;
 /// Maximum number of layers per codec.

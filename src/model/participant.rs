@@ -224,7 +224,7 @@ pub struct Presence {
     /// record sequence numbers, so that two homes never use the same number.
     #[n(3)]
     pub moves: u32,
-    /// The shard of the home that serves a promoted viewer. `None` means the room's shard.
+    /// The shard of the home that serves a promoted viewer. See [`Participant::shard`].
     #[cbor(n(4), tag(13))]
     pub shard: Option<u16>,
     /// The standby that was assigned together with the home. It stays the same while it serves,
@@ -234,6 +234,9 @@ pub struct Presence {
     /// The silent region from which a standby has taken the client over, until the client resumes.
     #[cbor(n(6), tag(18))]
     pub lost_region: Option<Region>,
+    /// Whether the participant's sid chooses its shard on every node, in place of its room's name.
+    #[cbor(n(7), tag(19))]
+    pub is_spread: Option<bool>,
 }
 
 impl Client {

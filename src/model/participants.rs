@@ -40,8 +40,8 @@ pub struct Counts {
     pub publishers: u32,
     /// Participants that record the room.
     pub recorders: u32,
-    /// Promoted viewers that a shard other than the room's may serve.
-    pub promoted: u32,
+    /// Participants that a shard other than the room's may serve.
+    pub spread: u32,
     /// The `seats` of participants that are not hidden. Clients and backends see this number.
     pub visible: u32,
     /// The `publishers` that are not hidden.
@@ -72,7 +72,7 @@ impl Keys {
                 one.needs_seat(),
                 one.is_publisher(),
                 one.is_recorder(),
-                one.presence.shard.is_some(),
+                one.presence.shard.is_some() || one.presence.is_spread.is_some(),
                 one.needs_seat() && !one.permission.hidden,
                 one.is_publisher() && !one.permission.hidden,
             ],
@@ -173,7 +173,7 @@ impl Participants {
             seats,
             publishers,
             recorders,
-            promoted,
+            spread,
             visible,
             visible_publishers,
         } = &mut self.counts;
@@ -181,7 +181,7 @@ impl Participants {
             seats,
             publishers,
             recorders,
-            promoted,
+            spread,
             visible,
             visible_publishers,
         ]

@@ -89,6 +89,35 @@ pub fn shard_of(room: &RoomName, shards: usize) -> usize {
     (fnv1a(room.as_str().as_bytes()) % shards.max(1) as u64) as usize
 }
 
+/// Number of a room's participants on one node from which further ones spread over its shards. Each further
+/// shard costs a relay of every track.
+pub const SPREAD_AFTER: u32 = 16;
+
+/// Returns the shard that a participant gets on a node to which it moves. `spread` is its sid, if it is spread.
+#[must_use]
+pub fn shard_for(room: &RoomName, spread: Option<&ParticipantSid>, shards: usize) -> usize {
+    spread.map_or_else(
+        || shard_of(room, shards),
+        |sid| (mix(fnv1a(sid.as_str().as_bytes())) % shards.max(1) as u64) as usize,
+    )
+}
+
+impl Participant {
+    /// Returns the participant's shard on its home, which has `shards` of them.
+    #[must_use]
+    pub fn shard(&self, room: &RoomName, shards: usize) -> usize {
+        let chosen = self.presence.shard.map(usize::from);
+        let chosen = chosen.filter(|shard| *shard < shards);
+        chosen.unwrap_or_else(|| self.next_shard(room, shards))
+    }
+
+    /// Returns the participant's shard after a move to a node with `shards` of them.
+    #[must_use]
+    pub fn next_shard(&self, room: &RoomName, shards: usize) -> usize {
+        shard_for(room, self.presence.is_spread.map(|_| &self.sid), shards)
+    }
+}
+
 impl State {
     /// Returns the node-to-node hops that carry a track. Within the publisher's region, each hop
     /// leads directly to a subscriber's node. Each other region receives the track once, at the
@@ -239,11 +268,14 @@ impl State {
     }
 
     /// Returns the node that caches the data messages of a room whose sender and recipients are all
-    /// on `home`.
+    /// on `home`. A draining node is better than none, and is among [`Self::takeover_sources`].
     #[must_use]
     pub fn data_standby(&self, room: &RoomName, home: NodeId) -> Option<NodeId> {
-        let peers = self.serving_peers(self.nodes.get(&home)?);
-        peers.max_by_key(|peer| (weight(room.as_str(), *peer), *peer))
+        self.ranked_peers(home, room.as_str()).next().or_else(|| {
+            let mut peers = self.nodes_in(&self.node(home)?.region);
+            let draining = peers.find(|node| node.id != home && node.state == NodeState::Draining);
+            draining.map(|node| node.id)
+        })
     }
 
     /// Returns the node that stores the webhook state of the viewers of `node`, in another region

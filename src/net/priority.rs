@@ -12,20 +12,14 @@ const NICENESS_BOOST: i32 = 3;
 #[cfg(target_os = "linux")]
 const TIME_SLICE_NS: u64 = 100_000;
 
-/// The niceness of the calling thread.
-#[expect(unsafe_code, reason = "priorities are not in the standard library")]
+/// The niceness of the calling thread. Linux gives each thread its own.
 pub fn niceness() -> i32 {
-    // SAFETY: the call takes no pointers. On Linux, 0 means the calling thread.
-    unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) }
+    rustix::process::getpriority_process(None).unwrap_or(0)
 }
 
 /// Sets the niceness of the calling thread. Errors are ignored.
-#[expect(unsafe_code, reason = "priorities are not in the standard library")]
 pub fn set_niceness(niceness: i32) {
-    // SAFETY: the call takes no pointers. On Linux, 0 means the calling thread.
-    unsafe {
-        libc::setpriority(libc::PRIO_PROCESS, 0, niceness);
-    }
+    let _ = rustix::process::setpriority_process(None, niceness);
 }
 
 /// Raises the calling thread's priority. Lowering the niceness needs root, `CAP_SYS_NICE` or

@@ -14,6 +14,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::stream::BoxStream;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -97,29 +98,17 @@ impl PortQuotas {
 }
 
 /// Raises the soft `RLIMIT_NOFILE` to the hard limit. Returns the limit in effect.
-#[expect(unsafe_code, reason = "the standard library has no call for it")]
 pub fn raise_fd_limit() -> usize {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: maximum,
+        maximum,
     };
-    // SAFETY: both calls read or write only the structure that they are given.
-    let (before, after) = unsafe {
-        if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) != 0 {
-            let error = io::Error::last_os_error();
-            warn!(%error, "cannot read the limit of open files; assuming 1024");
-            return 1024;
-        }
-        let before = limit.rlim_cur;
-        limit.rlim_cur = limit.rlim_max;
-        if libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) == 0 {
-            (before, limit.rlim_max)
-        } else {
-            (before, before)
-        }
-    };
-    info!(before, after, "limit of open files");
-    usize::try_from(after).unwrap_or(usize::MAX)
+    let after = setrlimit(Resource::Nofile, raised).map_or(current, |()| maximum);
+    info!(before = current, after, "limit of open files");
+    after
+        .and_then(|limit| limit.try_into().ok())
+        .unwrap_or(usize::MAX)
 }
 
 /// Timeouts for the connections of a port.

@@ -37,8 +37,6 @@ const DATAGRAM_BYTES_MAX: usize = 2048;
 pub const BATCH_MAX: usize = 256;
 /// Requested `SO_RCVBUF` and `SO_SNDBUF`. The kernel may grant less.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// What Linux charges to a socket's buffer for a datagram of the MTU's size.
-const CHARGED_BYTES: usize = 2304;
 /// Maximum wait for send buffer space before a datagram is dropped. A longer wait delays receiving,
 /// and a shorter one drops keyframe packets.
 const WRITABLE_TIMEOUT: Duration = Duration::from_millis(1);
@@ -187,13 +185,6 @@ impl Socket {
             return counters[libc::SK_MEMINFO_DROPS as usize];
         }
         0
-    }
-
-    /// Returns how many datagrams of the MTU's size the receive buffer holds.
-    #[must_use]
-    pub fn capacity(&self) -> usize {
-        let bytes = socket2::SockRef::from(&self.socket).recv_buffer_size();
-        bytes.unwrap_or(0) / CHARGED_BYTES
     }
 
     /// Returns the local address.

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use flotilla_config::Config;
@@ -48,6 +47,7 @@ mod metrics;
 mod pages;
 mod placement;
 mod regions;
+mod resume;
 mod rtc;
 mod serve;
 mod target;
@@ -176,7 +176,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
     Router::new()
         .merge(health::routes())
         .route("/agent", get(agent::open))
-        .merge(rtc::routes().route_layer(from_fn_with_state(shared.clone(), placement::place)))
+        .merge(rtc::routes())
         .merge(regions::routes())
         .merge(twirp::routes())
         // HAProxy's and Apache's checks can be `OPTIONS *`, which the CORS layer answers.

@@ -14,6 +14,7 @@ use flotilla_model::participant::Participant;
 use flotilla_model::{Promotion, limit};
 use flotilla_raft::Group;
 use flotilla_raft::interval::aligned_interval;
+use flotilla_rooms::{Refusal, Released, Seat};
 use flotilla_signal::connect::Connect;
 use flotilla_signal::session::{CommitError, viewer_of_token};
 use flotilla_signal::token::ViewerClaim;
@@ -22,7 +23,6 @@ use tracing::{debug, info};
 
 use crate::clock::{wait_until, wall_clock_ms};
 use crate::hub::Hub;
-use crate::hub::rooms::{Refusal, Released, Seat};
 use crate::proposal::{commit_error, new_request};
 use crate::telemetry::Metrics;
 

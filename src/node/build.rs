@@ -9,15 +9,17 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 fn main() -> Outcome {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    for (file, include) in [("mesh.proto", "proto"), ("admin.proto", "proto")] {
-        let path = PathBuf::from(include).join(file);
+    println!("cargo::rerun-if-changed=../rooms/proto");
+    for file in ["mesh.proto", "admin.proto"] {
+        let path = PathBuf::from("proto").join(file);
         println!("cargo::rerun-if-changed={}", path.display());
         if path.exists() {
-            let descriptors = protox::compile([&path], [include])?;
+            let descriptors = protox::compile([&path], ["proto", "../rooms/proto"])?;
             let stored = out.join(file).with_extension("bin");
             std::fs::write(stored, descriptors.encode_to_vec())?;
             tonic_prost_build::configure()
                 .bytes(".")
+                .extern_path(".flotilla.link.v1", "::flotilla_rooms::link::proto")
                 .compile_fds(descriptors)?;
         }
     }

@@ -3,6 +3,9 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+/// Interval at which a waiting request checks its condition.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Milliseconds since the Unix epoch.
 #[must_use]
 pub fn wall_clock_ms() -> u64 {
@@ -17,7 +20,7 @@ pub fn wall_clock_ms() -> u64 {
 pub async fn wait_until(limit: Duration, holds: impl Fn() -> bool) -> bool {
     let polled = async {
         while !holds() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(limit, polled).await.is_ok()

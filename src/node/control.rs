@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_control::liveness::table::is_idle;
 use flotilla_control::reconcile::{ReconcileAction, Reconciler};
 use flotilla_model::State;
 use flotilla_model::cluster::NodeState;
@@ -93,9 +92,6 @@ impl Follower {
                 change = feed.next() => match change {
                     Ok(change) => {
                         state = change.state.clone();
-                        if !change.events.is_empty() {
-                            self.set_idle(false);
-                        }
                         let before = &change.before;
                         self.takeover.history.decided(before, &state, &change.events);
                         self.sessions.rebalance().handle_change(Instant::now(), before, &state, &change.events);
@@ -148,7 +144,6 @@ impl Follower {
                 }
                 _ = count.tick() => {
                     self.count(&state);
-                    self.set_idle(is_idle(&state));
                     self.hub.evict_expired();
                     self.takeover.store.expire(Instant::now(), &state);
                 }
@@ -159,18 +154,11 @@ impl Follower {
     /// Resynchronizes the node's components with `state`. Runs at startup, and after this task
     /// lagged and missed committed changes.
     async fn restart(&self, reconciler: &mut Reconciler, state: &Arc<State>) {
-        self.set_idle(false);
         self.link(state);
         let actions = reconciler.reconcile_all(state);
         self.send(actions).await;
         self.takeover.store.handle_gap(state);
         self.hub.restart(self.group.log_time(), state.clone());
-    }
-
-    /// Records whether the region has no participants, which allows less frequent liveness pings.
-    fn set_idle(&self, is_idle: bool) {
-        self.mesh.liveness().set_idle(is_idle);
-        self.metrics.region_idle.set(is_idle.into());
     }
 
     fn link(&self, state: &State) {
@@ -213,6 +201,8 @@ impl Follower {
     }
 
     fn count(&self, state: &State) {
+        let has_clients = state.nodes.keys().any(|node| state.has_clients_at(*node));
+        self.metrics.region_idle.set((!has_clients).into());
         let mut nodes = [("serving", 0), ("draining", 0), ("lost", 0)];
         for node in state.nodes.values() {
             let index = match node.state {

@@ -26,11 +26,11 @@ const INTRODUCTION: &str = "regions.bin";
 const CERTIFICATE: &str = "dtls.pem";
 /// Exists from a recovery until the first start after it.
 pub const RECOVERY: &str = "recovery.json";
+/// The folder of the recorded media that a store lacks.
+pub(crate) const SPOOL: &str = "spool";
 const RAFT: &str = "raft";
 /// A Raft store that a recovery is still writing.
 const STAGED_RAFT: &str = "raft.new";
-/// Data directory format version that is assumed if `node.json` has no `format` field.
-const UNMARKED_FORMAT: u64 = 2;
 
 /// Why a data directory cannot be used.
 #[derive(Debug, Error)]
@@ -99,7 +99,7 @@ pub enum DataDirError {
 struct Owner {
     /// The data directory's format version. Once the Raft store exists, the version recorded there
     /// takes precedence.
-    format: Option<u64>,
+    format: u64,
     cluster: String,
     node: u64,
     /// Seed addresses given to `cluster join`.
@@ -135,7 +135,7 @@ impl DataDir {
                 reason: error.to_string(),
             })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Owner {
-                format: Some(FORMAT),
+                format: FORMAT,
                 cluster: cluster.to_owned(),
                 node,
                 seeds: Vec::new(),
@@ -144,8 +144,10 @@ impl DataDir {
             },
             Err(source) => return Err(io_error(&file, source)),
         };
-        let format = stored_format(&path.join(RAFT)).or(owner.format);
-        check_format(path, format.unwrap_or(UNMARKED_FORMAT))?;
+        check_format(
+            path,
+            stored_format(&path.join(RAFT)).unwrap_or(owner.format),
+        )?;
         if owner.cluster != cluster {
             return Err(DataDirError::OtherCluster {
                 path: path.to_owned(),
@@ -504,7 +506,7 @@ mod tests {
 
     #[test]
     fn data_directory_of_an_older_format_is_rejected_before_any_write() {
-        let owner = (OWNER, r#"{"cluster":"one","node":1}"#);
+        let owner = (OWNER, r#"{"cluster":"one","node":1,"format":2}"#);
         let store = ("raft/identity", "flotilla-storage 2\nnode 1\n");
         for files in [&[owner, store][..], &[owner], &[store]] {
             let folder = tempfile::tempdir().expect("folder");

@@ -1,23 +1,19 @@
 //! Reads the size and the free space of a file system.
 
-use std::ffi::CString;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use flotilla_signal::api::egress::recording::Disk;
 
+/// Returns the space of the disk that has `path`, or would have it. Blocks.
+pub(crate) fn space_for(path: &Path) -> Option<Disk> {
+    Some(space(path.ancestors().find(|path| path.exists())?)?.0)
+}
+
 /// Returns the space at `path`, and the bytes that this process can still write. `None` if that does not exist, or its file system reports no size. Blocks.
-#[expect(unsafe_code, reason = "the standard library has no call for it")]
 pub(crate) fn space(path: &Path) -> Option<(Disk, u64)> {
-    let path = CString::new(path.as_os_str().as_bytes()).ok()?;
-    // SAFETY: the struct has only integers, and both pointers outlive the call.
-    let disk = unsafe {
-        let mut disk: libc::statvfs = std::mem::zeroed();
-        (libc::statvfs(path.as_ptr(), &raw mut disk) == 0).then_some(disk)?
-    };
+    let disk = rustix::fs::statvfs(path).ok()?;
     // Root may usually use the reserved blocks. Recordings leave them alone.
-    // SAFETY: the call takes no arguments.
-    let writable = if unsafe { libc::geteuid() } == 0 {
+    let writable = if rustix::process::geteuid().is_root() {
         disk.f_bfree
     } else {
         disk.f_bavail

@@ -1,40 +1,54 @@
-//! Routes room events, data messages and speaker levels to local sessions and to other nodes.
+//! Runs the node's [`Rooms`] behind one lock, and carries out what they decide.
 //!
-//! Inputs come from committed changes ([`crate::control`]), sessions, the server API, shards and
-//! other nodes. Routing uses the same state revision that the sessions were last sent. This gives
-//! messages and joins a single order. If this node applies a join late, it replays the missed
-//! messages from a cache. The sans-IO routing logic is in [`rooms::Rooms`].
+//! Inputs come from committed changes ([`crate::control`]), sessions, the server API, shards and other nodes. Each
+//! is handled on the thread that has it, so a data message wakes no task. A shard never waits for the lock: it leaves
+//! its input to the holder.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
+use flotilla_control::liveness::lease::Lease;
 use flotilla_model::State;
 use flotilla_model::id::{
     Epoch, Identity, NodeId, ParticipantSid, Revision, RoomName, TrackSid, UnixMillis,
 };
 use flotilla_raft::Change;
+use flotilla_rooms::link::Outgoing;
+use flotilla_rooms::receipt::Receipt;
+use flotilla_rooms::{Fanout, Now, Reached};
 use flotilla_signal::api::rpc::caller_of;
 use flotilla_signal::data::DataOut;
 use flotilla_signal::session::Departure;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::clock::{sleep_until, wall_clock_ms};
+use crate::fanouts::FanoutQueue;
 use crate::inbox::{Inbox, Message};
-use crate::mesh::{Body, Inbound, Mesh, proto};
-use crate::receipt::Pending;
+use crate::mesh::{Body, Inbound, Mesh};
 use crate::telemetry::Metrics;
 
 pub mod calls;
-pub mod rooms;
+mod data;
 pub mod workers;
 
-use rooms::{Now, Outgoing, Rooms};
+pub use data::{ClientEvent, ClientInput, Confirm};
 
-/// Interval for checking whether backpressure on data message senders can be lifted. A higher value
-/// leaves receivers idle; a lower one costs CPU.
-const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(20);
+/// The routing state of this node's rooms.
+pub type Rooms = flotilla_rooms::Rooms<Inbox>;
+
+/// What the hub needs of the node's media side.
+pub struct Media {
+    /// Each shard's queue, by index.
+    pub queues: Vec<Arc<FanoutQueue>>,
+    /// The lease that shards check before sending.
+    pub lease: Lease,
+    /// Returns the newest applied state.
+    pub state: Box<dyn Fn() -> Arc<State> + Send + Sync>,
+    /// Runs the timers that start on a shard.
+    pub runtime: tokio::runtime::Handle,
+}
 
 /// The node's router for room events, data messages and speaker levels. Cheap to clone.
 #[derive(Clone)]
@@ -50,10 +64,11 @@ struct Shared {
     /// Routing state of all rooms, shared by many tasks. Code must not block while holding the
     /// lock.
     rooms: Mutex<Rooms>,
+    /// The inputs of shards that have found `rooms` locked. They precede any later input.
+    submitted: Mutex<Vec<ClientInput>>,
+    media: OnceLock<Media>,
     sessions_ended: AtomicU64,
     sessions_resumed: AtomicU64,
-    /// Wakes the backpressure task when a sender is paused.
-    paused: Notify,
     /// Notified while [`Rooms::awaits_log`] holds.
     awaits_log: Notify,
     /// The revision of the last change that the sessions have been sent.
@@ -73,11 +88,12 @@ impl Hub {
                 mesh,
                 metrics,
                 rooms: Mutex::new(Rooms::new(node)),
+                submitted: Mutex::default(),
+                media: OnceLock::new(),
                 calls: Default::default(),
                 workers: Default::default(),
                 sessions_ended: AtomicU64::new(0),
                 sessions_resumed: AtomicU64::new(0),
-                paused: Notify::new(),
                 awaits_log: Notify::new(),
                 revision: watch::Sender::default(),
                 rescheduled: Notify::new(),
@@ -86,19 +102,63 @@ impl Hub {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Rooms> {
+    /// Connects the shards. Clients can join only afterwards.
+    pub fn connect(&self, media: Media) {
+        _ = self.shared.media.set(media);
+    }
+
+    fn submitted(&self) -> MutexGuard<'_, Vec<ClientInput>> {
         self.shared
-            .rooms
+            .submitted
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `act` on the routing state, and queues the resulting messages for other nodes. Queuing
-    /// under the lock preserves their order.
+    /// Runs `act` on the routing state, and carries out the result.
     fn change<T>(&self, act: impl FnOnce(&mut Rooms, Instant) -> T) -> T {
-        let mut rooms = self.lock();
+        let rooms = self.shared.rooms.lock();
+        let result = self.run(rooms.unwrap_or_else(PoisonError::into_inner), None, act);
+        self.run_submitted(None);
+        result
+    }
+
+    /// Takes the inputs of the shard with this index, without waiting. That shard must check its queue afterwards.
+    pub fn submit(&self, shard: usize, inputs: &mut Vec<ClientInput>) {
+        self.submitted().append(inputs);
+        self.run_submitted(Some(shard));
+    }
+
+    /// Handles the shards' inputs, unless another thread holds the lock. Each holder calls this after its release.
+    fn run_submitted(&self, own_shard: Option<usize>) {
+        for pass in 0.. {
+            if self.submitted().is_empty() {
+                return;
+            }
+            // Another shard's flood must not capture this thread, so the timer task continues.
+            if pass == 2 {
+                return self.shared.rescheduled.notify_one();
+            }
+            let rooms = match self.shared.rooms.try_lock() {
+                Ok(rooms) => rooms,
+                Err(TryLockError::Poisoned(error)) => error.into_inner(),
+                Err(TryLockError::WouldBlock) => return,
+            };
+            self.run(rooms, own_shard, |_, _| {});
+        }
+    }
+
+    /// Queues the outputs under the lock, which preserves their order.
+    fn run<T>(
+        &self,
+        mut rooms: MutexGuard<'_, Rooms>,
+        own_shard: Option<usize>,
+        act: impl FnOnce(&mut Rooms, Instant) -> T,
+    ) -> T {
         let deadline = rooms.deadline();
-        let result = act(&mut rooms, Instant::now());
+        let now = Instant::now();
+        let inputs = std::mem::take(&mut *self.submitted());
+        self.handle_inputs(&mut rooms, now, inputs);
+        let result = act(&mut rooms, now);
         if rooms
             .deadline()
             .is_some_and(|new| deadline.is_none_or(|old| new < old))
@@ -111,6 +171,26 @@ impl Hub {
         if rooms.has_webhook_changes() {
             self.shared.webhooks_changed.notify_one();
         }
+        self.send_outgoing(&mut rooms);
+        self.send_fanouts(&mut rooms, own_shard);
+        let metrics = &self.shared.metrics;
+        metrics.mesh_malformed.inc_by(rooms.take_malformed());
+        metrics.audience.count(rooms.take_limited().by_outcome());
+        for (reason, count) in rooms.take_discards().by_reason() {
+            if count > 0 {
+                metrics
+                    .session_discards
+                    .with_label_values(&[reason])
+                    .inc_by(count);
+            }
+        }
+        result
+    }
+
+    /// Queues the frames for other nodes. Returns whether their links have taken all of them.
+    fn send_outgoing(&self, rooms: &mut Rooms) -> bool {
+        let mesh = &self.shared.mesh;
+        let mut are_taken = true;
         for outgoing in rooms.take_outgoing() {
             let Outgoing {
                 to,
@@ -120,35 +200,61 @@ impl Hub {
                 receipt,
                 share,
             } = outgoing;
-            let mesh = &self.shared.mesh;
-            mesh.send_to_boot(to, boot, body, reliable, receipt.as_ref());
+            are_taken &= mesh.send_to_boot(to, boot, body, reliable, receipt.as_ref());
             if let Some(share) = share {
                 mesh.hold_while_congested(to, share);
             }
         }
-        let metrics = &self.shared.metrics;
-        let missed = rooms.take_drop_counts();
-        metrics.mesh_malformed.inc_by(rooms.take_malformed());
-        metrics.reliable_skipped.inc_by(missed.reliable);
-        metrics.lossy_dropped.inc_by(missed.lossy);
-        metrics.audience.count(rooms.take_limited().by_outcome());
-        if rooms.has_paused() {
-            self.shared.paused.notify_one();
-        }
-        result
+        are_taken
     }
 
-    /// Runs `act` on the routing state, for the methods of [`Rooms`] that concern viewers. `act` must
-    /// not block.
+    fn send_fanouts(&self, rooms: &mut Rooms, own_shard: Option<usize>) {
+        let queues = self.shared.media.get().map_or(&[][..], |one| &one.queues);
+        let mut refused = Vec::new();
+        let mut fanouts = rooms.take_fanouts().peekable();
+        while let Some(fanout) = fanouts.next() {
+            let shard = fanout.shard;
+            let Some(queue) = queues.get(usize::from(shard)) else {
+                continue;
+            };
+            // The shard may make room meanwhile, but no message may follow a refused one.
+            let follows_gap = refused.last().is_some_and(|last: &Fanout| {
+                (last.shard, last.room, last.channel) == (shard, fanout.room, fanout.channel)
+            });
+            refused.extend(if follows_gap {
+                Some(fanout)
+            } else {
+                queue.push(fanout)
+            });
+            if own_shard != Some(shard.into())
+                && fanouts.peek().is_none_or(|next| next.shard != shard)
+            {
+                queue.wake();
+            }
+        }
+        drop(fanouts);
+        let (lossy, reliable): (Vec<_>, Vec<_>) =
+            refused.into_iter().partition(|one| one.channel.is_lossy());
+        let metrics = &self.shared.metrics;
+        metrics
+            .lossy_dropped
+            .inc_by(lossy.iter().map(|one| one.to.len() as u64).sum());
+        metrics
+            .reliable_skipped
+            .inc_by(reliable.iter().map(|one| one.to.len() as u64).sum());
+        rooms.handle_refused(&reliable);
+    }
+
+    /// Runs `act` on the routing state, with both clocks. `act` must not block.
     pub fn with_rooms<T>(&self, act: impl FnOnce(&mut Rooms, Now) -> T) -> T {
         let wall = UnixMillis(wall_clock_ms());
         self.change(|rooms, instant| act(rooms, Now { instant, wall }))
     }
 
-    /// Runs forever, sending the batches of participant updates and the audience reports.
+    /// Runs forever, sending the batches, reports and waiting messages that are due.
     pub async fn run_timers(&self) {
         loop {
-            let deadline = self.lock().deadline();
+            let deadline = self.change(|rooms, _| rooms.deadline());
             tokio::select! {
                 () = self.shared.rescheduled.notified() => {}
                 () = sleep_until(deadline) => self.with_rooms(Rooms::handle_timeout),
@@ -169,8 +275,7 @@ impl Hub {
         sid: &ParticipantSid,
         former: NodeId,
     ) -> BTreeSet<NodeId> {
-        self.lock()
-            .takeover_sources(Instant::now(), room, sid, former)
+        self.change(|rooms, now| rooms.takeover_sources(now, room, sid, former))
     }
 
     /// Registers a session before its join commits, so that it receives all later room events.
@@ -181,7 +286,7 @@ impl Hub {
         identity: &Identity,
         inbox: &Inbox,
     ) {
-        self.lock().register(room, sid, identity, inbox);
+        self.change(|rooms, now| rooms.register(now, room, sid, identity, inbox));
     }
 
     /// Registers a session that takes over a participant from another node. Returns false if the
@@ -194,26 +299,25 @@ impl Hub {
         identity: &Identity,
         inbox: &Inbox,
     ) -> bool {
-        self.lock()
-            .register_adopting(Instant::now(), room, sid, identity, inbox)
+        self.change(|rooms, now| rooms.register_adopting(now, room, sid, identity, inbox))
     }
 
     /// Returns whether any local session was taken over from another node less than `within` ago.
     #[must_use]
     pub fn has_recent_takeovers(&self, within: Duration) -> bool {
-        self.lock().has_recent_takeovers(Instant::now(), within)
+        self.change(|rooms, now| rooms.has_recent_takeovers(now, within))
     }
 
     /// Returns whether this node has a session with this sid.
     #[must_use]
     pub fn has_session(&self, room: &RoomName, sid: &ParticipantSid) -> bool {
-        self.lock().has_session(room, sid)
+        self.change(|rooms, _| rooms.has_session(room, sid))
     }
 
     /// Returns the recent departures from a room.
     #[must_use]
     pub fn departures(&self, room: &RoomName) -> Vec<Departure> {
-        self.lock().departures_of(room)
+        self.change(|rooms, _| rooms.departures_of(room))
     }
 
     /// Links to other nodes.
@@ -253,25 +357,25 @@ impl Hub {
         identity: &Identity,
         sid: Option<&ParticipantSid>,
     ) -> Option<Inbox> {
-        self.lock().find(room, identity, sid)
+        self.change(|rooms, _| rooms.find(room, identity, sid))
     }
 
     /// Returns the number of local sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
-        self.lock().session_count()
+        self.change(|rooms, _| rooms.session_count())
     }
 
     /// Returns whether any local session is stale: according to `state`, its participant has moved
     /// or left.
     #[must_use]
     pub fn has_stale_sessions(&self, state: &State) -> bool {
-        self.lock().has_stale_sessions(state)
+        self.change(|rooms, _| rooms.has_stale_sessions(state))
     }
 
     /// Delivers a message to every local session.
     pub fn broadcast(&self, message: impl Fn() -> Message) {
-        self.lock().broadcast(message);
+        self.change(|rooms, _| rooms.inboxes().for_each(|inbox| inbox.deliver(message())));
     }
 
     /// Dispatches a committed change to the local sessions. Must be called in log order. `log_time` is the present in
@@ -291,15 +395,16 @@ impl Hub {
         self.shared.revision.send_replace(revision);
     }
 
-    /// Sends a data message from a local participant or the API to all its recipients.
-    pub fn distribute(&self, name: &RoomName, message: Arc<DataOut>, pending: Pending) {
-        if let Some((_, caller)) = caller_of(
-            message.content,
-            message.destinations.first().map(Identity::as_str),
-        ) {
-            self.calls().answer(&caller, message.payload.clone());
-        }
-        self.change(|rooms, now| rooms.distribute(now, name, message, pending));
+    /// See [`Rooms::send_from_api`].
+    pub fn send_from_api(
+        &self,
+        name: &RoomName,
+        message: DataOut,
+        receipt_for: impl FnMut(NodeId) -> Option<Receipt>,
+    ) {
+        let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let wall_us = since_epoch.as_micros() as u64;
+        self.change(|rooms, now| rooms.send_from_api((now, wall_us), name, message, receipt_for));
     }
 
     /// Waits until the hub routes by `revision` or a later one. It follows the applied state in another task.
@@ -335,12 +440,6 @@ impl Hub {
         self.change(|rooms, now| rooms.evict_expired(now));
     }
 
-    /// Records the nonce of a `SendData` API call. Returns false for a duplicate.
-    #[must_use]
-    pub fn is_new_nonce(&self, name: &RoomName, nonce: Option<[u8; 16]>) -> bool {
-        self.lock().is_new_nonce(name, nonce)
-    }
-
     /// Distributes the audio levels of locally published tracks.
     pub fn distribute_levels(&self, levels: &[(TrackSid, f32)]) {
         self.change(|rooms, _| rooms.distribute_levels(levels));
@@ -357,21 +456,11 @@ impl Hub {
         self.change(|rooms, now| rooms.receive(now, inbound));
     }
 
-    /// Runs forever, resuming paused senders once their receivers have caught up. Polls every
-    /// [`BACKPRESSURE_INTERVAL`], but only while a sender is paused.
-    pub async fn run_backpressure(&self) {
-        loop {
-            self.shared.paused.notified().await;
-            tokio::time::sleep(BACKPRESSURE_INTERVAL).await;
-            self.change(Rooms::poll_backpressure);
-        }
-    }
-
     /// Starts the reply to a takeover claim. Fills in the highest sequence numbers of the
     /// participant's reliable data messages that this node has received.
     #[must_use]
-    pub fn claim_reply(&self, name: &RoomName, sid: &ParticipantSid) -> proto::ClaimReply {
-        self.lock().claim_reply(Instant::now(), name, sid)
+    pub fn claim_reply(&self, name: &RoomName, sid: &ParticipantSid) -> Reached {
+        self.change(|rooms, now| rooms.claim_reply(now, name, sid))
     }
 
     /// Ends the local session if its epoch is below `epoch`, and then signals `done`. Returns its inbox,
@@ -384,9 +473,10 @@ impl Hub {
         epoch: Epoch,
         done: oneshot::Sender<()>,
     ) -> Option<Inbox> {
-        self.lock().release(name, sid, epoch, done)
+        self.change(|rooms, _| {
+            let inbox = rooms.inbox_of(name, sid)?;
+            inbox.deliver(Message::Release(epoch, done));
+            Some(inbox.clone())
+        })
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -3,24 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::Bytes;
-use flotilla_media::backlog::Share;
 use flotilla_media::event::Urgency;
+use flotilla_media::id::PeerId;
 use flotilla_media::peer::credit::SendCredit;
-use flotilla_media::peer::sctp::{LogUpdate, Unreplicated};
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
-use flotilla_model::State;
-use flotilla_model::id::{Epoch, TrackSid};
-use flotilla_model::room::Room;
-use flotilla_raft::Change;
+use flotilla_model::id::Epoch;
+use flotilla_rooms::Update;
 use flotilla_signal::connect::HttpError;
-use flotilla_signal::data::DataOut;
 use flotilla_signal::media::{self, Target};
 use flotilla_signal::proto::SignalRequest;
-use flotilla_signal::roster::Batch;
-use flotilla_signal::session::{Resuming, ViewerChange, senders};
+use flotilla_signal::session::Resuming;
 use flotilla_signal::whip;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 pub mod connection;
 
@@ -28,11 +22,8 @@ use connection::Connection;
 
 /// Inbox capacity in messages. On overflow the session ends and its client must resume.
 const INBOX_MAX: usize = 64 * 1024;
-/// Number of inbox slots that reliable data messages may not use, so that data alone never
-/// overflows an inbox. Backpressure ([`Share`]) slows senders long before this limit.
-const RESERVED: usize = INBOX_MAX / 4;
-/// Number of inbox slots that lossy messages may not use.
-const RESERVED_LOSSY: usize = INBOX_MAX / 2;
+/// Number of inbox slots that replaceable messages may not use.
+const RESERVED: usize = INBOX_MAX / 2;
 
 /// Carries a session's response to the handler of a WHIP or WHEP request.
 pub type HttpResponder = oneshot::Sender<Result<whip::Response, HttpError>>;
@@ -40,48 +31,12 @@ pub type HttpResponder = oneshot::Sender<Result<whip::Response, HttpError>>;
 /// A message for a session.
 #[derive(Debug)]
 pub enum Message {
-    /// A committed event in the session's room.
-    Event {
-        /// The change that contains the event.
-        change: Arc<Change>,
-        /// Index into the change's events.
-        index: usize,
-    },
-    /// The participant updates that a large room has batched.
-    Batch(Arc<Batch>),
-    /// The room's current state, and its number of viewers.
-    Refresh(Arc<Room>, u32),
-    /// The node has changed this session's viewer.
-    Viewer(ViewerChange),
-    /// Senders of data messages have changed or left.
-    Senders(Arc<senders::Changes>),
+    /// News of the session's room.
+    Room(Update),
     /// An event from the media engine.
     Media(media::Event),
-    /// A data message from this session's client.
-    Sent {
-        /// The data channel that received the message.
-        channel: media::Channel,
-        /// `livekit.DataPacket` bytes.
-        payload: Bytes,
-        /// Keeps the message in the client's receive log until all destination nodes have it.
-        unreplicated: Option<Unreplicated>,
-        /// Backpressure guard. It keeps the message in the client's count of undelivered bytes
-        /// until the recipients have it.
-        share: Share,
-    },
-    /// Changes of a connection's receive log. They follow the messages that they acknowledge.
-    Log(Target, Box<LogUpdate>),
-    /// A data message for this client. Holding the [`Share`] guard applies backpressure to the
-    /// sender.
-    Data(Arc<DataOut>, Option<Share>),
-    /// A data message from a node that did not yet know of this session's takeover. It may arrive
-    /// out of order.
-    EarlyData(Arc<DataOut>),
-    /// Whether this session is still waiting for other nodes to replay the data messages that it
-    /// missed during a takeover.
-    ReplaysPending(bool),
-    /// Audio levels by track.
-    Speakers(Arc<[(TrackSid, f32)]>),
+    /// The media engine asks for [`flotilla_media::command::Command::Echo`].
+    Echo(PeerId),
     /// A signalling request from the client.
     Request {
         /// Id of the signal connection.
@@ -122,9 +77,6 @@ pub enum Message {
         /// Whether a packet from this session's client caused the failure.
         is_cause: bool,
     },
-    /// The full replicated state, sent for resynchronization after this node missed committed
-    /// changes.
-    Snapshot(Arc<State>),
     /// The node is draining.
     Drain,
     /// The node's lease expired, so other nodes may take over its participants.
@@ -143,7 +95,6 @@ pub struct Inbox {
     queue: mpsc::Sender<Message>,
     overrun: Arc<AtomicBool>,
     has_socket: Arc<AtomicBool>,
-    resumed: Arc<Notify>,
 }
 
 /// The receiving half of a session's inbox.
@@ -163,7 +114,6 @@ impl Inbox {
             queue: sender,
             overrun: overrun.clone(),
             has_socket: Arc::default(),
-            resumed: Arc::default(),
         };
         let receiver = InboxReceiver {
             queue: receiver,
@@ -180,28 +130,9 @@ impl Inbox {
         }
     }
 
-    /// Queues a [`Message::Resume`].
-    pub fn deliver_resume(&self, resuming: Box<Resuming>, connection: Connection) {
-        // A reattached client has not given up its socket, and runs no timeout.
-        if resuming.parameters.reattaches.is_none() {
-            self.resumed.notify_one();
-        }
-        self.deliver(Message::Resume(resuming, connection));
-    }
-
-    /// Waits until the client has resumed, even if the session has not read that message yet.
-    pub async fn resumed(&self) {
-        self.resumed.notified().await;
-    }
-
     /// Queues a message that may be dropped. Drops it and returns false if the queue is at least
     /// half full.
     pub fn offer(&self, message: Message) -> bool {
-        self.queue.capacity() > RESERVED_LOSSY && self.queue.try_send(message).is_ok()
-    }
-
-    /// Queues reliable data. Drops it and returns false if the queue is three quarters full.
-    pub fn pass(&self, message: Message) -> bool {
         self.queue.capacity() > RESERVED && self.queue.try_send(message).is_ok()
     }
 
@@ -216,21 +147,36 @@ impl Inbox {
         self.has_socket.store(has_socket, Ordering::Relaxed);
     }
 
-    /// Returns whether both belong to the same session.
-    #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
-        self.queue.same_channel(&other.queue)
-    }
-
-    /// Returns whether the inbox is open and empty.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        !self.queue.is_closed() && self.queue.capacity() == INBOX_MAX
-    }
-
     /// Queues a message, waiting for capacity. Returns false if the session has ended.
     pub async fn send(&self, message: Message) -> bool {
         self.queue.send(message).await.is_ok()
+    }
+}
+
+impl flotilla_rooms::Inbox for Inbox {
+    type ChangeLock = Arc<tokio::sync::Mutex<()>>;
+
+    fn update(&self, update: Update) {
+        self.deliver(match update {
+            Update::Drain => Message::Drain,
+            update => Message::Room(update),
+        });
+    }
+
+    fn offer_update(&self, update: Update) {
+        self.offer(Message::Room(update));
+    }
+
+    fn release(&self) {
+        self.deliver(Message::Release(Epoch(u64::MAX), oneshot::channel().0));
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self.queue.same_channel(&other.queue)
+    }
+
+    fn is_idle(&self) -> bool {
+        !self.queue.is_closed() && self.queue.capacity() == INBOX_MAX
     }
 }
 
@@ -261,15 +207,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nearly_full_session_queue_drops_lossy_then_reliable_data_but_accepts_control_messages()
-    {
+    async fn nearly_full_session_queue_drops_replaceable_messages_but_accepts_control_messages() {
         let (inbox, mut receiver) = Inbox::new();
         let mut taken = 0;
         while inbox.offer(Message::Shutdown) {
-            taken += 1;
-        }
-        assert_eq!(taken, INBOX_MAX - RESERVED_LOSSY);
-        while inbox.pass(Message::Shutdown) {
             taken += 1;
         }
         assert_eq!(taken, INBOX_MAX - RESERVED);

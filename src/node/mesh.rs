@@ -14,10 +14,10 @@ use flotilla_media::backlog::Share;
 use flotilla_model::cluster::Formats;
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::{Channels, Tunnel};
+use flotilla_rooms::receipt::Receipt;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-use crate::receipt::Receipt;
 use crate::telemetry::Metrics;
 use queue::{Queue, Queued};
 
@@ -35,7 +35,6 @@ pub(crate) mod tunnel;
 
 pub use call::{Replies, Unreachable};
 pub use ping::SharedLiveness;
-pub(crate) use queue::before_next_batch;
 pub use service::{Claims, MeshService, ServiceConfig, crash};
 pub use ticker::Ticker;
 
@@ -46,25 +45,12 @@ pub use ticker::Ticker;
     reason = "generated code; frames are what a link mostly carries"
 )]
 pub mod proto {
+    pub use flotilla_rooms::link::proto::*;
+
     tonic::include_proto!("flotilla.mesh.v1");
 }
 
-pub use proto::frame::Body;
-
-impl proto::Data {
-    /// Returns whether the message is only for the cache of its room's data standby.
-    pub(crate) fn is_standby_copy(&self) -> bool {
-        self.only == self.from && !self.from.is_empty()
-    }
-}
-
-impl Body {
-    /// Returns whether this is a standby's copy of a client's data, for which no recipient waits.
-    fn is_copy(&self) -> bool {
-        matches!(self, Self::LogCopy(_))
-            || matches!(self, Self::Data(data) if data.is_standby_copy())
-    }
-}
+pub use flotilla_rooms::link::{Body, Inbound};
 
 /// The version of the inter-node protocols: gRPC messages, encrypted payloads and relay packets.
 /// Nodes of different versions reject each other. A new optional field needs no new version.
@@ -96,18 +82,6 @@ const REMOTE_LINGER: Duration = Duration::from_secs(10);
 /// Capacity of the queue of messages received from other nodes. A full queue applies backpressure
 /// to the inter-node links.
 pub const INBOUND_MAX: usize = 8192;
-
-/// A message received from another node.
-#[derive(Debug)]
-pub struct Inbound {
-    /// The sending node.
-    pub from: NodeId,
-    /// The sending node's process incarnation, which may not be registered in the replicated state
-    /// yet.
-    pub boot: BootId,
-    /// Message content.
-    pub body: Body,
-}
 
 /// Status of the link to one node.
 #[derive(Clone, Copy, Default, Debug)]
@@ -229,11 +203,6 @@ impl Mesh {
         receipt: Option<&Receipt>,
     ) -> bool {
         self.enqueue(to, Some(boot), body, reliable, receipt)
-    }
-
-    /// Like [`Mesh::send`] for a reliable message. Keeps `receipt` alive until the node acknowledges it.
-    pub fn send_with_receipt(&self, to: NodeId, body: Body, receipt: &Receipt) -> bool {
-        self.enqueue(to, None, body, true, Some(receipt))
     }
 
     /// Returns whether a node is lost, refuses connections, or has been silent for several seconds. No receipt waits for it.
@@ -448,15 +417,6 @@ impl Mesh {
             return Some(self.liveness().own_condition().1);
         }
         self.liveness().of(node)?.pressure
-    }
-
-    /// Returns whether this node or a peer in its region has lost its lease, and has just asked its clients to resume elsewhere.
-    #[must_use]
-    pub fn redirects(&self, node: NodeId) -> bool {
-        if node == self.shared.own.node {
-            return self.liveness().redirects();
-        }
-        self.liveness().of(node).is_some_and(|peer| peer.redirects)
     }
 
     /// Returns a node's pressure, or `None` if it is unreachable. A node that reports none counts as idle.

@@ -6,7 +6,7 @@
 
 use flotilla_media::command::{self as engine, PeerId, PeerRole};
 use flotilla_media::event as engine_event;
-use flotilla_media::peer::sctp::ReceiveLog;
+use flotilla_media::peer::sctp::{ReceiveLog, SentMessage};
 use flotilla_media::peer::snapshot::{Descriptions, TransportSnapshot};
 use flotilla_signal::media::{Command, Event, Restore, Target};
 
@@ -55,6 +55,8 @@ pub struct Transports {
     pub descriptions: Option<Descriptions>,
     /// The copies of both connections' receive logs.
     pub logs: Vec<ReceiveLog>,
+    /// The previous home's last messages to the client.
+    pub sent: Vec<SentMessage>,
 }
 
 /// Builds the state from which the media engine restores a peer connection after a takeover.
@@ -62,7 +64,7 @@ fn restore(
     restore: Option<&Restore>,
     only: Option<Target>,
     transport: Option<Box<TransportSnapshot>>,
-    logs: Vec<ReceiveLog>,
+    (logs, sent): (Vec<ReceiveLog>, Vec<SentMessage>),
 ) -> Option<Box<engine::Restore>> {
     let restore = restore?;
     let channels = restore.channels.iter();
@@ -84,6 +86,7 @@ fn restore(
             .collect(),
         sequence: restore.sequence,
         logs,
+        sent,
     }))
 }
 
@@ -126,7 +129,10 @@ pub fn command(
                 what.as_deref(),
                 None,
                 transports.publisher.take(),
-                std::mem::take(&mut transports.logs),
+                (
+                    std::mem::take(&mut transports.logs),
+                    std::mem::take(&mut transports.sent),
+                ),
             ),
         },
         Command::CreatePeers {
@@ -140,6 +146,7 @@ pub fn command(
                 publisher: publishing,
                 subscriber: receiving,
                 logs,
+                sent,
                 ..
             } = std::mem::take(transports);
             return [
@@ -151,7 +158,7 @@ pub fn command(
                 role,
                 negotiated_channels,
                 quirks,
-                restore: restore(what, Some(target), transport, logs.clone()),
+                restore: restore(what, Some(target), transport, (logs.clone(), sent.clone())),
             })
             .into();
         }
@@ -180,7 +187,7 @@ pub fn command(
             let correct = |only: &Option<Target>| {
                 Some(engine::Command::CorrectPeer {
                     peer: only.map_or(publisher, of),
-                    reported: restore(Some(&reported), *only, None, Vec::new())?,
+                    reported: restore(Some(&reported), *only, None, Default::default())?,
                 })
             };
             return targets.iter().filter_map(correct).collect();
@@ -243,22 +250,12 @@ pub fn command(
             track,
             settings,
         },
-        Command::SendData {
-            target,
-            channel,
-            payload,
-        } => engine::Command::SendData {
-            peer: of(target),
-            channel,
-            payload,
-            share: None,
-        },
     };
     vec![one]
 }
 
 /// Converts an engine event to a session event. Returns `None` for node-wide events, and for data
-/// and checkpoints, which have their own inbox messages.
+/// and checkpoints, which take other ways.
 #[must_use]
 pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
     use engine_event::Event as From;
@@ -389,6 +386,8 @@ pub fn event(event: engine_event::Event) -> Option<(PeerId, Event)> {
         | From::RelayStarted { .. }
         | From::Checkpoint { .. }
         | From::Log { .. }
+        | From::Sent { .. }
+        | From::Echo { .. }
         | From::Data { .. } => return None,
     })
 }

@@ -1,14 +1,16 @@
 //! Runs the recordings for which the log makes this node responsible.
 //!
 //! ```text
-//! shard ─ RTP ─▶ capture ─ chunks ─▶ output ─▶ a file, or objects in a store
+//! shard ─ RTP ─▶ capture ─ chunks ─▶ output ─▶ a file, or a spool ─▶ objects in a store
 //!                   └──── changes ─────┴─▶ Raft log
 //! ```
 //! Each arrow is a queue, so a slow store or a missing quorum delays no media. See
 //! `docs/adr/recording.md`.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -35,13 +37,17 @@ use crate::proposal::new_request;
 use crate::shard::Shards;
 use crate::telemetry::Metrics;
 
+mod azure;
 mod capture;
 mod http;
 mod output;
+mod part;
 mod s3;
+mod spool;
 mod store;
 
 use output::Output;
+use spool::{Job, Spool};
 
 /// Minimum time between two searches for new recordings, and between two attempts to commit.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -49,10 +55,12 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const TRACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a participant's file waits for video, whose codec chooses its type. The engine keeps the audio for 2 s.
 const VIDEO_TIMEOUT: Duration = Duration::from_secs(1);
-/// What all recordings together may queue beyond their own space: a minute at 35 Mbit/s.
+/// What all recordings together may queue in memory, before each needs its own space: a minute at 35 Mbit/s.
 const SHARED_QUEUE_BYTES: usize = 256 << 20;
 /// Interval of the metric of the disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval of the search for old spools. After a start, the operator has this long to correct a setting.
+const SWEEP_INTERVAL: Duration = Duration::from_hours(24);
 /// How long a stopping node waits for its files.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -73,6 +81,10 @@ pub(crate) struct Recordings {
     cores: Semaphore,
     /// Whether the node stops. Each [`Egress`] has a receiver.
     is_stopping: watch::Sender<bool>,
+    /// The folder of all spools.
+    spools: PathBuf,
+    /// The egress of each part that this node still stores.
+    parts: watch::Sender<Vec<EntryId>>,
 }
 
 impl Recordings {
@@ -83,6 +95,7 @@ impl Recordings {
         policy: AddressPolicy,
         metrics: Arc<Metrics>,
         is_stopping: watch::Sender<bool>,
+        data_dir: &Path,
     ) -> Arc<Self> {
         Arc::new(Self {
             capacity: Semaphore::new(
@@ -101,6 +114,8 @@ impl Recordings {
             own_http: http::Client::new(AddressPolicy::new(Default::default(), &[])),
             metrics,
             is_stopping,
+            spools: data_dir.join(crate::data_dir::SPOOL),
+            parts: watch::Sender::default(),
         })
     }
 
@@ -110,6 +125,8 @@ impl Recordings {
         if let Some(folder) = &self.runner.config.recording.directory {
             tasks.spawn(self.clone().watch_disk(folder.clone()));
         }
+        self.store_spools().await;
+        tasks.spawn(self.clone().sweep_spools());
         let mut running = HashMap::<EntryId, tokio::task::AbortHandle>::new();
         loop {
             let state = self.runner.state();
@@ -138,6 +155,34 @@ impl Recordings {
         }
     }
 
+    /// Starts to upload what the previous process has left.
+    async fn store_spools(self: &Arc<Self>) {
+        let found = on_disk(&self.spools, |root| Ok(Spool::unfinished(root))).await;
+        for (spool, job) in found.unwrap_or_default() {
+            let span = tracing::info_span!("recording", egress = %job.egress);
+            let egress = Egress::new(self, job.egress.clone());
+            match Output::new(egress.clone(), job) {
+                Ok(output) => {
+                    let store = async move { output.store_spool(spool).await };
+                    span.in_scope(|| egress.spawn_part(store));
+                }
+                Err(error) => {
+                    let folder = spool.folder.display();
+                    warn!(%folder, error = error.msg, "cannot upload a recording's spool");
+                }
+            }
+        }
+    }
+
+    async fn sweep_spools(self: Arc<Self>) -> Option<()> {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let root = self.spools.clone();
+            let in_use = self.parts.borrow().clone();
+            let _ = tokio::task::spawn_blocking(move || Spool::sweep(&root, &in_use)).await;
+        }
+    }
+
     async fn watch_disk(self: Arc<Self>, folder: PathBuf) -> Option<()> {
         loop {
             if let Some(spare) = self.spare_bytes(folder.clone()).await {
@@ -154,8 +199,8 @@ impl Recordings {
 
     /// Returns how much recordings may still write to the disk that has `path`, or would have it.
     async fn spare_bytes(&self, path: PathBuf) -> Option<u64> {
-        let read = move || crate::disk::space(path.ancestors().find(|path| path.exists())?);
-        let (disk, _) = tokio::task::spawn_blocking(read).await.ok()??;
+        let read = move || crate::disk::space_for(&path);
+        let disk = tokio::task::spawn_blocking(read).await.ok()??;
         Some(disk.spare_bytes(&self.runner.config.recording))
     }
 
@@ -170,6 +215,15 @@ impl Recordings {
                 "this node stops before all its recordings are finished; the next node that runs finishes them"
             );
         }
+    }
+
+    /// Refuses a new recording while the shared queue is full. Its own space would outlast it, and add up.
+    fn check_memory(&self) -> Result<(), ApiError> {
+        if self.queued_bytes.available_permits() < SHARED_QUEUE_BYTES / 8 {
+            let text = "the disk is full or too slow, and earlier recordings wait in memory";
+            return Err(ApiError::new(Code::ResourceExhausted, text));
+        }
+        Ok(())
     }
 
     fn group(&self) -> &Group {
@@ -216,6 +270,17 @@ impl Recordings {
 
 fn internal(error: impl ToString) -> ApiError {
     ApiError::new(Code::Internal, error.to_string())
+}
+
+async fn on_disk<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    let owned = path.to_owned();
+    tokio::task::spawn_blocking(move || work(&owned))
+        .await
+        .map_err(internal)?
+        .map_err(|error| internal(format!("cannot write {}: {error}", path.display())))
 }
 
 /// This node's handle to one recording. Cheap to clone.
@@ -267,6 +332,22 @@ impl Egress {
         result.ok()
     }
 
+    /// Stores a part in a task of its own, which continues after the recording has moved.
+    fn spawn_part(&self, store: impl Future<Output = ()> + Send + 'static) {
+        (self.node.parts).send_modify(|ids| ids.push(self.id.clone()));
+        let this = self.clone();
+        let store = tokio::spawn(store.in_current_span());
+        tokio::spawn(async move {
+            this.check(store.await.map_err(internal)).await;
+            this.node.parts.send_modify(|ids| {
+                let position = ids.iter().position(|id| *id == this.id);
+                if let Some(position) = position {
+                    ids.swap_remove(position);
+                }
+            });
+        });
+    }
+
     /// Returns the egress in `state`, if this node is responsible for it.
     fn own<'a>(&self, state: &'a State) -> Option<&'a Arc<Operation>> {
         state
@@ -311,7 +392,6 @@ impl Egress {
             Some(plan) => self.check(self.prepare(plan).await).await.flatten(),
             None => None,
         };
-        let mut writer = None;
         if let Some(output) = &output
             && let Some(cost) = self.cost()
         {
@@ -321,9 +401,8 @@ impl Egress {
                 has_video: output.format.has_video,
                 ..Progress::default()
             };
-            let space = unused.check(&runner.config.recording);
-            // Nodes of 0.1.0 do not note which nodes have passed it on, so full disks would pass it in a circle.
-            let is_full = permit.is_err() || space.is_err() && runner.state().all_read(18);
+            let space = (unused.check(&runner.config.recording)).and(self.node.check_memory());
+            let is_full = permit.is_err() || space.is_err();
             if is_full && self.pass_on().await == Some(true) {
                 return None;
             }
@@ -334,11 +413,7 @@ impl Egress {
                     .is_some()
             {
                 let (chunks, queue) = mpsc::unbounded_channel();
-                // The writer is a task of its own, so it still stores its queued chunks after the recording has
-                // moved.
-                writer = Some(tokio::spawn(
-                    output.clone().write_part(queue).in_current_span(),
-                ));
+                self.spawn_part(output.clone().write_part(queue));
                 info!("recording on this node");
                 // Without a reason, the recorder has moved, or another task reports the end.
                 if let Some(Some(reason)) =
@@ -349,11 +424,8 @@ impl Egress {
             }
         }
         self.leave().await?;
-        if let Some(writer) = writer {
-            self.check(writer.await.map_err(internal)).await;
-        }
         let manifest = match &output {
-            Some(output) => self.check(output.finish().await).await,
+            Some(output) => self.finish(output).await,
             None => None,
         };
         self.commit(Change::Finish(manifest.unwrap_or_default()))
@@ -365,6 +437,24 @@ impl Egress {
         Some(())
     }
 
+    /// Waits for this node's parts, and makes the file. Returns the manifest's location.
+    async fn finish(&self, output: &Output) -> Option<String> {
+        let info = self.info();
+        let has_begun = info.file_results.iter().any(|file| file.started_at != 0);
+        // An egress without media does not wait for a store that is down or slow.
+        if let Some(bucket) = &output.bucket
+            && !(has_begun || output.has_media.load(Ordering::Relaxed))
+        {
+            bucket.give_up();
+            if info.error_code != 0 {
+                return None;
+            }
+        }
+        let mut parts = self.node.parts.subscribe();
+        parts.wait_for(|ids| !ids.contains(&self.id)).await.ok()?;
+        self.check(output.finish().await).await
+    }
+
     /// Waits until the file has a name. Returns `None` if the recording ends or moves before that.
     async fn prepare(&self, plan: Plan) -> Result<Option<Arc<Output>>, ApiError> {
         if !matches!(plan.content, Content::Mix(..)) && self.info().file_results.is_empty() {
@@ -373,9 +463,18 @@ impl Egress {
         if self.active(&self.node.runner.state()).is_some() {
             self.take_own_name(&plan).await;
         }
-        let file = self.info().file_results.into_iter().next();
-        file.map(|file| Output::new(self.clone(), plan, file.filename).map(Arc::new))
-            .transpose()
+        let job = || {
+            let state = self.node.runner.state();
+            let egress = state.operation(&self.id)?;
+            let file = recording::info_of(egress).file_results.into_iter().next()?;
+            Some(Job {
+                egress: self.id.clone(),
+                recording: *egress.recording.clone()?,
+                filename: file.filename,
+            })
+        };
+        let output = job().map(|job| Output::new(self.clone(), job).map(Arc::new));
+        output.transpose()
     }
 
     /// Waits for the track that names the file, and returns the change that follows.

@@ -270,6 +270,7 @@ impl Node {
             stores,
             start.metrics.clone(),
             member.drain.recordings.clone(),
+            &start.config.data_dir,
         );
         clients.spawn(&mut tasks, recordings.clone().run());
         let api = Api {
@@ -343,7 +344,7 @@ impl Node {
         {
             bail!("{}", level.because);
         }
-        telemetry::set_log_level(&config.log_level)?;
+        telemetry::logs::set_log_level(&config.log_level)?;
         self.keys.replace(config.key_pairs());
         info!(keys = ?self.keys, level = config.log_level, "reloaded the API keys and the log level; other settings need a restart");
         Ok(())
@@ -391,10 +392,9 @@ pub fn channels(config: &Config, secrets: &Secrets) -> anyhow::Result<Channels> 
     let tls = match &config.cluster_tls {
         None => secrets.tls(),
         Some(files) => {
-            let read = |path: &std::path::Path| {
-                std::fs::read_to_string(path)
-                    .with_context(|| format!("cluster.tls: cannot read {}", path.display()))
-            };
+            flotilla_config::files::identity(&files.cert_file, &files.key_file)
+                .context("cluster.tls")?;
+            let read = |path| flotilla_config::files::pem(path).context("cluster.tls");
             let authority = files
                 .ca_file
                 .as_deref()
@@ -457,7 +457,7 @@ async fn receive(
             }
         }
     };
-    tokio::join!(receive, hub.run_backpressure(), hub.run_timers());
+    tokio::join!(receive, hub.run_timers());
     Ok(())
 }
 
@@ -559,7 +559,7 @@ async fn offline_address(config: &Config) -> anyhow::Result<String> {
 /// # Errors
 /// Returns the error with which the node would refuse to start.
 pub async fn check(config: &Config) -> anyhow::Result<()> {
-    telemetry::env_filter(&config.log_level)?;
+    telemetry::logs::env_filter(&config.log_level)?;
     let certificates = Certificates::read(&config.connectivity.certificates)?;
     client_ports::check_turn_domain(config, &certificates)?;
     admin::check(config.admin_bind, api::admin_access(config)?)?;

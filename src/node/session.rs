@@ -6,18 +6,19 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
+use flotilla_control::placement::{JOIN_WORK_MAX, TURN_TIMEOUT, join_work};
 use flotilla_control::pressure::backlog::Backlog;
 use flotilla_control::pressure::{Gauge, Pressure};
 use flotilla_control::rebalance::{Plan, pressures};
 use flotilla_model::command::Command;
-use flotilla_model::id::{NodeId, UnixMillis};
+use flotilla_model::id::{NodeId, RoomName, UnixMillis};
 use flotilla_raft::Group;
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
 use flotilla_signal::session::{Joining, Session};
 use flotilla_signal::whip;
 use rand::Rng as _;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::audience::Audience;
 use crate::budget::{self, WriteBudget, WriteRates};
@@ -31,12 +32,13 @@ use crate::telemetry::Metrics;
 
 mod commit;
 mod link;
-mod log;
+mod restores;
 mod takeover;
 mod task;
 
 use crate::inbox::Inbox;
 use link::Link;
+use restores::Restores;
 use task::Task;
 
 /// Starts sessions and holds their shared components. There is one per node.
@@ -61,6 +63,10 @@ pub struct Sessions {
     pub metrics: Arc<Metrics>,
     /// The runtime for clients, once it has started. A standby starts its sessions there.
     pub runtime: OnceLock<tokio::runtime::Handle>,
+    /// The standby's restores, which precede all other work of a takeover.
+    restores: Restores,
+    /// One permit for each subscription that joins may be setting up.
+    turns: Arc<Semaphore>,
     writes: WriteRates,
     /// Rate limiter for Raft log writes, shared by all server API calls.
     api_budget: Mutex<WriteBudget>,
@@ -69,8 +75,6 @@ pub struct Sessions {
     /// The control tasks update these two, and each join or resume reads them.
     gauge: Mutex<Gauge>,
     rebalance: Mutex<Plan>,
-    /// The earliest time of the next turn. Restores and resumes queue for this lock.
-    next_turn: tokio::sync::Mutex<Instant>,
 }
 
 /// A join that the cluster has accepted, before the client's WebSocket upgrade.
@@ -95,6 +99,10 @@ impl Sessions {
         Arc::new(Self {
             executor: Executor::new(remote.clone(), audience.clone()),
             remote,
+            restores: Restores::default(),
+            turns: Arc::new(Semaphore::new(
+                JOIN_WORK_MAX as usize * shards.handles().len(),
+            )),
             config,
             group,
             hub,
@@ -107,7 +115,6 @@ impl Sessions {
             backlog: Mutex::new(Backlog::new(Instant::now(), writes.commit_delay)),
             gauge: Mutex::new(gauge),
             rebalance: Mutex::new(rebalance),
-            next_turn: Instant::now().into(),
             api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
         })
     }
@@ -116,8 +123,12 @@ impl Sessions {
     ///
     /// # Errors
     /// Returns the HTTP status and text for refusing the upgrade request.
-    pub async fn join(self: &Arc<Self>, connect: Connect) -> Result<Accepted, HttpError> {
-        let (inbox, ()) = self.start(connect, Link::Admitting).await?;
+    pub async fn join(
+        self: &Arc<Self>,
+        connect: Connect,
+        turn: Option<OwnedSemaphorePermit>,
+    ) -> Result<Accepted, HttpError> {
+        let (inbox, ()) = self.start(connect, turn, Link::Admitting).await?;
         Ok(Accepted { inbox })
     }
 
@@ -129,12 +140,13 @@ impl Sessions {
         self: &Arc<Self>,
         connect: Connect,
     ) -> Result<whip::Response, HttpError> {
-        Ok(self.start(connect, Link::http).await?.1)
+        Ok(self.start(connect, None, Link::http).await?.1)
     }
 
     async fn start<T>(
         self: &Arc<Self>,
         connect: Connect,
+        turn: Option<OwnedSemaphorePermit>,
         link: fn(oneshot::Sender<Result<T, HttpError>>) -> Link,
     ) -> Result<(Inbox, T), HttpError> {
         let (inbox, receiver) = Inbox::new();
@@ -157,7 +169,7 @@ impl Sessions {
         let has_standby = state
             .remote_standby(session.sid(), self.config.node)
             .is_some();
-        session.set_has_backup_region(has_standby && state.all_read(18));
+        session.set_has_backup_region(has_standby);
         if !state.has_clients_in_room(session.room()) {
             self.backlog().count_call(started);
         }
@@ -166,7 +178,9 @@ impl Sessions {
             self.hub
                 .register(session.room(), session.sid(), session.identity(), &inbox);
         }
-        Task::new(self, session, &client, inbox.clone(), link(admission)).spawn(receiver);
+        let mut task = Task::new(self, session, &client, inbox.clone(), link(admission));
+        task.turn = turn;
+        task.spawn(receiver);
         let ended = "the session ended during the join; another client with this identity may have replaced it";
         let result = admitted
             .await
@@ -175,6 +189,33 @@ impl Sessions {
             self.metrics.sessions.count_join(client.protocol, started);
         }
         result.map(|response| (inbox, response))
+    }
+
+    /// Waits until the node has finished enough of the earlier joins to large rooms. A turn passes through the
+    /// log and the queues of the sessions and the shard, so joins slow down with whatever is busy.
+    pub(crate) async fn take_turn(
+        &self,
+        connect: &Connect,
+    ) -> Result<Option<OwnedSemaphorePermit>, HttpError> {
+        let permission = connect.claims.permission();
+        let subscribes = permission.can_subscribe && connect.parameters.auto_subscribe;
+        let work = connect.claims.video.as_ref().and_then(|video| {
+            let state = self.group.state();
+            let room = state.rooms.get(&RoomName(video.room.clone()))?;
+            join_work(room, self.config.node, (subscribes, permission.can_publish))
+        });
+        let Some(work) = work else {
+            return Ok(None);
+        };
+        let turn = self.turns.clone().acquire_many_owned(work);
+        match tokio::time::timeout(TURN_TIMEOUT, turn).await {
+            Ok(turn) => Ok(turn.ok()),
+            // Some SDKs need a full reconnect for a takeover, so the load must not refuse it.
+            Err(_) if connect.claims.rejoins.is_some() => Ok(None),
+            Err(_) => Err(HttpError::unavailable(
+                "too many joins on this node; try again",
+            )),
+        }
     }
 
     pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {

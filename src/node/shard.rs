@@ -1,7 +1,7 @@
 //! A shard: one thread with its sockets on the node's UDP port, its clients' connections and one media engine.
 //!
 //! Sessions and the relay reconciler send commands through a [`ShardHandle`]. Peer connection
-//! events go to the session's inbox, and other events to the node. The thread owns the engine, so
+//! events go to the session's inbox, data messages through the hub, and other events to the node. The thread owns the engine, so
 //! packet handling needs no lock.
 //!
 //! After a panic, a new engine reuses the socket and the reconciler restores the relays. Clients
@@ -19,25 +19,28 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::lease::Lease;
 use flotilla_control::stats::Subject;
-use flotilla_media::command::{Channel, Command};
+use flotilla_media::command::Command;
 use flotilla_media::engine::{Engine, EngineConfig, EngineStats, Output};
 use flotilla_media::event::Event;
 use flotilla_media::id::PeerId;
 use flotilla_media::path::{ConnectionId, Path};
-use flotilla_media::peer::sctp::LogUpdate;
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
+use flotilla_media::tick::TICK;
 use flotilla_media::transmit::TransmitQueue;
 use flotilla_model::id::{NodeId, ParticipantSid, RoomName, TrackSid, UnixMillis};
 use flotilla_model::routing::shard_of;
 use flotilla_net::priority;
 use flotilla_net::udp::{SharedPort, Socket, Waker};
+use flotilla_raft::interval::next_aligned_tick;
+use flotilla_rooms::{Fanout, Inbox as _, Source};
 use flotilla_signal::media::Target;
 use rand::Rng as _;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tracing::{error, info};
 
+use crate::fanouts::FanoutQueue;
+use crate::hub::{ClientInput, Confirm, Hub};
 use crate::inbox::{Inbox, Message};
-use crate::mesh::before_next_batch;
 use crate::peers::{self, SessionKey};
 use crate::telemetry::Metrics;
 use crate::telemetry::hops::ForwardLatency;
@@ -46,6 +49,7 @@ use crate::telemetry::media::Exported;
 pub mod closed;
 pub mod connection;
 mod connections;
+mod data;
 mod fenced;
 mod handoff;
 pub mod load;
@@ -69,7 +73,7 @@ use pace::ReadPause;
 use reports::Reports;
 use samples::{Change, Departure, Report};
 
-/// Capacity of the command queue. When it is full, senders wait and lossy data is dropped.
+/// Capacity of the command queue. When it is full, senders wait.
 const COMMANDS_MAX: usize = 16 * 1024;
 /// Capacity of the node-wide event queue. Overflow drops new events, which are periodic or
 /// informational.
@@ -81,6 +85,9 @@ const COMMAND_BATCH_MAX: usize = 512;
 /// Maximum time spent on commands between two socket polls. For scale, answering a large SDP offer
 /// takes 1 ms. A higher value delays media while many clients join.
 const COMMANDS_TIME: Duration = Duration::from_millis(2);
+
+/// How long before the links' batches an engine ticks, so that its receive logs leave with them.
+const TICK_LEAD: Duration = Duration::from_millis(3);
 
 /// A command for a shard thread.
 pub enum ShardCommand {
@@ -100,6 +107,8 @@ pub enum ShardCommand {
     Record(Box<recorders::Subscriptions>),
     /// Unregisters a session and closes its peer connections.
     Detach(SessionKey, Option<Departure>),
+    /// Ends a join's turn, because the shard has handled its first commands.
+    EndTurn(OwnedSemaphorePermit),
     /// Reports a sample of each hop.
     Sample,
     /// Closes a session's peer connections and starts forwarding the client's packets to the new
@@ -157,6 +166,8 @@ pub struct ShardHandle {
     datagrams: mpsc::Sender<(ConnectionId, Vec<u8>)>,
     waker: Waker,
     load: Arc<SharedLoad>,
+    /// The data messages that wait for the shard.
+    pub fanouts: Arc<FanoutQueue>,
     /// Index of the shard on this node.
     pub index: usize,
     /// The address of the node's UDP port.
@@ -259,7 +270,7 @@ impl Shards {
         port: SharedPort,
         engine: &EngineConfig,
         (read_interval, busy_max): (Duration, u32),
-        lease: &Lease,
+        (lease, hub): (&Lease, &Hub),
         metrics: &Arc<Metrics>,
         statistics: &mpsc::Sender<Report>,
     ) -> io::Result<(Self, mpsc::Receiver<ShardEvent>)> {
@@ -284,9 +295,10 @@ impl Shards {
             let connections =
                 Connections::new((config.node, index), datagrams_out, metrics.clone())?;
             let load = Arc::<SharedLoad>::default();
+            let fanouts = Arc::new(FanoutQueue::new(sockets.waker.clone()));
             let shard = Shard {
                 index,
-                pause: ReadPause::new(read_interval, sockets.main.capacity(), Instant::now()),
+                pause: ReadPause::new(read_interval, Instant::now()),
                 load: Load::new(Instant::now(), busy_max, load.clone()),
                 reports: sockets.reports.map(Reports::new),
                 socket: sockets.main,
@@ -306,8 +318,12 @@ impl Shards {
                 sampled_at: UnixMillis(crate::clock::wall_clock_ms()),
                 latency: metrics.hops.forward_latency(),
                 poll_at: None,
-                logs: Vec::new(),
-                logs_at: None,
+                hub: hub.clone(),
+                fanouts: fanouts.clone(),
+                inputs: Vec::new(),
+                forwarding: Default::default(),
+                own_commands: (commands.downgrade(), sockets.waker.clone()),
+                media_datagrams: 0,
                 lease: lease.clone(),
                 fenced: None,
                 iteration_start: Instant::now(),
@@ -326,6 +342,7 @@ impl Shards {
                 datagrams,
                 waker: sockets.waker,
                 load,
+                fanouts,
                 index,
                 address: port.address,
             });
@@ -333,17 +350,16 @@ impl Shards {
         Ok((shards, events_out))
     }
 
-    /// Returns a room's own shard, which serves its logged participants.
+    /// Returns a room's own shard, which serves its first participants and its relays to other nodes.
     #[must_use]
     pub fn of_room(&self, room: &RoomName) -> &ShardHandle {
         &self.handles[shard_of(room, self.handles.len())]
     }
 
-    /// Assigns a session to the shard with this index, or to the room's own shard.
+    /// Assigns a session to the shard with this index.
     #[must_use]
-    pub fn assign(&self, room: &RoomName, index: Option<u16>) -> Assignment {
-        let handle = index.and_then(|index| self.handles.get(usize::from(index)));
-        let handle = handle.unwrap_or_else(|| self.of_room(room)).clone();
+    pub fn assign(&self, index: usize) -> Assignment {
+        let handle = self.handles[index].clone();
         let _load = Arc::clone(&self.loads[handle.index]);
         Assignment { handle, _load }
     }
@@ -355,7 +371,7 @@ impl Shards {
         let own = self.of_room(room).index;
         let load = |index: &usize| (Arc::strong_count(&self.loads[*index]), *index == own);
         let least = (0..self.handles.len()).min_by_key(load);
-        self.assign(room, least.map(|index| index as u16))
+        self.assign(least.unwrap_or(own))
     }
 
     /// Returns the number of sessions, including those that are joining.
@@ -402,9 +418,9 @@ impl Shards {
 
 /// A session whose peer connections are on this shard.
 struct Attached {
-    room: RoomName,
-    sid: ParticipantSid,
+    source: Arc<Source>,
     inbox: Inbox,
+    confirm: Confirm,
 }
 
 struct Shard {
@@ -432,9 +448,16 @@ struct Shard {
     latency: ForwardLatency,
     /// When the engine must be polled again.
     poll_at: Option<Instant>,
-    /// Updates of receive logs. They reach their sessions together at `logs_at`, which costs one wakeup.
-    logs: Vec<(PeerId, Box<LogUpdate>)>,
-    logs_at: Option<Instant>,
+    hub: Hub,
+    fanouts: Arc<FanoutQueue>,
+    /// The data events of this iteration, which the hub takes together.
+    inputs: Vec<ClientInput>,
+    /// The lossy and the reliable message that have not reached all their recipients yet.
+    forwarding: [Option<Fanout>; 2],
+    /// Lets other threads answer this shard's receive logs.
+    own_commands: (mpsc::WeakSender<ShardCommand>, Waker),
+    /// Number of datagrams with RTP in the current read.
+    media_datagrams: usize,
     lease: Lease,
     fenced: Option<Fenced>,
     /// Start of the current event loop iteration.
@@ -458,9 +481,11 @@ impl Shard {
             rand::rng().fill_bytes(&mut self.config.seed);
             let age = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
             self.config.counters_from = first_counter.saturating_add(age);
-            let mut engine = Engine::new(Instant::now(), self.config.clone());
+            // The engine counts its ticks from this time.
+            let tick = next_aligned_tick(TICK).into_std() - TICK - TICK_LEAD;
+            let mut engine = Engine::new(tick, self.config.clone());
             self.poll_at = None;
-            self.logs.clear();
+            self.inputs.clear();
             let result =
                 std::panic::catch_unwind(AssertUnwindSafe(|| self.event_loop(&mut engine)));
             match result {
@@ -529,21 +554,16 @@ impl Shard {
             } else if !self.handle_commands(now, engine) {
                 return Ok(());
             }
-            let read_max = self.read_max();
-            let count = self.receive_datagrams(now, engine, read_max)?;
+            let count = self.receive_datagrams(now, engine)?;
             self.connections.handle_timeout(now, engine);
             self.flush(engine);
             self.dispatch_events(engine);
+            self.forward_data(engine);
             let has = || [engine.has_video(), engine.has_relays()];
-            let read_at = self.pause.next_read(now, count, has);
-            let has_more = std::mem::take(&mut self.load.has_more);
-            let at_quota = self.load.read_pause().min(self.pause.longest());
-            // The timers wait too, because each would be a wakeup.
-            let until = if !at_quota.is_zero() && count < read_max && !has_more {
-                now + at_quota
-            } else {
-                read_at.min(self.poll_at.unwrap_or(read_at))
-            };
+            let media = std::mem::take(&mut self.media_datagrams);
+            self.pause.is_longest = self.load.saves_cpu();
+            let read_at = self.pause.next_read(now, (count, media), has);
+            let until = read_at.min(self.poll_at.unwrap_or(read_at));
             let done = Instant::now();
             self.record_load(now, done, count, engine);
             if count > 0 {
@@ -557,7 +577,6 @@ impl Shard {
     fn wait_time(&self) -> Option<Duration> {
         let wake = [
             self.poll_at,
-            self.logs_at,
             self.reports
                 .as_ref()
                 .and_then(|reports| reports.schedule.deadline()),
@@ -581,8 +600,8 @@ impl Shard {
                     }
                 }
                 Ok(ShardCommand::Attach(session, subject, inbox)) => {
-                    let Subject { room, sid, .. } = (*subject).clone();
-                    self.sessions.insert(session, Attached { room, sid, inbox });
+                    let attached = self.attached(session, &subject, inbox);
+                    self.sessions.insert(session, attached);
                     self.report(Change::Began(session, subject));
                 }
                 Ok(ShardCommand::Connection(connection)) => self.connections.add(now, connection),
@@ -619,6 +638,7 @@ impl Shard {
                         engine.handle_command(now, Command::SetSuspended { peer, suspended });
                     }
                 }
+                Ok(ShardCommand::EndTurn(turn)) => drop(turn),
                 Ok(ShardCommand::Sample) => self.sample(now, engine),
                 Ok(ShardCommand::StartProxy(session, to, answer)) => {
                     // Flush first, so that queued datagrams leave before the new home starts
@@ -645,8 +665,8 @@ impl Shard {
                 Ok(ShardCommand::Inspect(answer)) => {
                     self.count_kernel_drops();
                     let paths = engine.paths().filter_map(|(peer, path)| {
-                        let Attached { sid, .. } = self.sessions.get(&SessionKey::of(peer))?;
-                        Some((sid.clone(), path))
+                        let Attached { source, .. } = self.sessions.get(&SessionKey::of(peer))?;
+                        Some((source.sid.clone(), path))
                     });
                     let stats = engine.stats(now);
                     self.metrics.media.observe(&mut self.exported, &stats);
@@ -664,7 +684,6 @@ impl Shard {
             }
         }
         // More commands may be queued, so poll the socket without sleeping.
-        self.load.has_more = true;
         self.socket.wake_self();
         true
     }
@@ -697,6 +716,7 @@ impl Shard {
                     credit,
                     urgency,
                 } => {
+                    self.queue_checkpoint(peer, engine);
                     if let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer)) {
                         // Later checkpoints replace this one, but do not repeat its descriptions.
                         let may_be_lost = snapshot.descriptions.is_none();
@@ -713,38 +733,13 @@ impl Shard {
                         }
                     }
                 }
-                Event::Data {
-                    peer,
-                    channel,
-                    payload,
-                    unreplicated,
-                    share,
-                } => {
-                    let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer))
-                    else {
-                        continue;
-                    };
-                    let message = Message::Sent {
-                        channel,
-                        payload,
-                        unreplicated,
-                        share,
-                    };
-                    match channel {
-                        Channel::Reliable | Channel::Custom => inbox.deliver(message),
-                        Channel::Lossy | Channel::DataTrack => {
-                            if !inbox.offer(message) {
-                                self.metrics.lossy_dropped.inc();
-                            }
-                        }
-                    }
+                Event::Data { .. } | Event::Log { .. } | Event::Sent { .. } => {
+                    self.queue_input(event)
                 }
-                Event::Log { peer, update } => {
-                    if update.is_urgent {
-                        self.logs_at = Some(self.iteration_start);
+                Event::Echo { peer } => {
+                    if let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer)) {
+                        inbox.deliver(Message::Echo(peer));
                     }
-                    self.logs_at.get_or_insert_with(before_next_batch);
-                    self.logs.push((peer, update));
                 }
                 Event::Connected { peer } => {
                     self.report(Change::Paths(Vec::from_iter(
@@ -755,12 +750,8 @@ impl Shard {
                 event => self.dispatch_to_session(event),
             }
         }
-        if self.logs_at.take_if(|at| *at <= Instant::now()).is_some() {
-            for (peer, update) in self.logs.drain(..) {
-                if let Some(Attached { inbox, .. }) = self.sessions.get(&SessionKey::of(peer)) {
-                    inbox.deliver(Message::Log(peers::target(peer), update));
-                }
-            }
+        if !self.inputs.is_empty() {
+            self.hub.submit(self.index, &mut self.inputs);
         }
     }
 

@@ -96,6 +96,8 @@ pub(crate) struct SessionRef {
     pub(crate) identity: Identity,
     pub(crate) sid: ParticipantSid,
     pub(crate) epoch: Epoch,
+    /// See [`flotilla_model::participant::Presence::is_spread`]. False until the session is live.
+    pub(crate) is_spread: bool,
     pub(crate) key: SessionKey,
     pub(crate) shard: ShardHandle,
 }

@@ -2,10 +2,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use flotilla_media::codec as inspection;
+use flotilla_media::codec::{vp8, vp9};
 use rtc_rtp::codec::h264::H264Packet;
-use rtc_rtp::codec::vp8::Vp8Packet;
-use rtc_rtp::codec::vp9::Vp9Packet;
 use rtc_rtp::packetizer::Depacketizer as _;
 use shiguredo_mp4::bitstream::h264::{LengthSize, parse_length_prefixed_nal_units};
 
@@ -81,27 +79,23 @@ fn assemble(codec: Codec, packets: &[Packet]) -> Option<Vec<u8>> {
     let mut layers: Vec<u32> = Vec::new();
     let mut h264 = H264Packet::default();
     h264.is_avc = true;
-    if codec == Codec::Vp8
-        && !inspection::inspect(inspection::Codec::Vp8, &packets.first()?.payload)
-            .ok()?
-            .is_frame_start
-    {
+    if codec == Codec::Vp8 && !vp8::inspect(&packets.first()?.payload)?.is_frame_start {
         return None;
     }
     for Packet { payload, .. } in packets {
-        data.extend_from_slice(&match codec {
+        match codec {
             Codec::Vp9 => {
-                let mut descriptor = Vp9Packet::default();
-                let part = descriptor.depacketize(payload).ok()?;
-                layers.extend(descriptor.b.then_some(0));
+                let found = vp9::inspect(payload)?;
+                let part = &payload[found.descriptor.len.into()..];
+                layers.extend(found.is_frame_start.then_some(0));
                 *layers.last_mut()? += part.len() as u32;
-                part
+                data.extend_from_slice(part);
             }
             // The library refuses the shortest NAL units, such as delimiters. MP4 needs none of them.
-            Codec::H264 if payload.len() <= 2 => continue,
-            Codec::H264 => h264.depacketize(payload).ok()?,
-            _ => Vp8Packet::default().depacketize(payload).ok()?,
-        });
+            Codec::H264 if payload.len() <= 2 => {}
+            Codec::H264 => data.extend_from_slice(&h264.depacketize(payload).ok()?),
+            _ => data.extend_from_slice(&payload[vp8::descriptor(payload)?.len.into()..]),
+        }
     }
     // The superframe index of the VP9 bitstream, annex B, with sizes of four bytes.
     if (2..=LAYERS_MAX).contains(&layers.len()) {
@@ -111,4 +105,27 @@ fn assemble(codec: Codec, packets: &[Packet]) -> Option<Vec<u8>> {
         data.push(marker);
     }
     (layers.len() <= LAYERS_MAX).then_some(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vp9_with_three_references_and_a_short_vp8_packet_are_assembled() {
+        let vp9: &[&[u8]] = &[&[0xdc, 5, 0x03, 0x05, 0x06, 1, 2, 3]];
+        let vp8: &[&[u8]] = &[&[0x10, 1, 2], &[0x00, 3]];
+        for (codec, payloads) in [(Codec::Vp9, vp9), (Codec::Vp8, vp8)] {
+            let packet = |payload: &&[u8]| Packet {
+                sequence: 0,
+                timestamp: 0,
+                marker: false,
+                payload: payload.to_vec().into(),
+                length: 0,
+                time: 0,
+            };
+            let packets: Vec<_> = payloads.iter().map(packet).collect();
+            assert_eq!(assemble(codec, &packets), Some(vec![1, 2, 3]));
+        }
+    }
 }

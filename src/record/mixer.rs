@@ -1,15 +1,13 @@
 //! Decodes audio streams, adds them up, and encodes the sum as stereo Opus. Times are samples at 48 kHz.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use audio_codec_algorithms::{decode_alaw, decode_ulaw};
 use bytes::Bytes;
-use opus_rs::{Application, OpusDecoder, OpusEncoder};
+use opus::{Application, Bitrate, Channels, Decoder, Encoder};
 
 use crate::container::{Frame, OPUS_FRAME, opus_samples};
 use crate::jitter::Packet;
 
-const RATE: i32 = 48_000;
+const RATE: u32 = 48_000;
 /// The longest loss that is concealed: 100 ms. The mixer gets packets this long before it encodes them.
 pub(crate) const CONCEAL_MAX: i64 = 5 * OPUS_FRAME;
 /// Opus conceals multiples of 2.5 ms.
@@ -18,8 +16,6 @@ const CONCEAL_UNIT: i64 = 120;
 const SILENCE_MAX: f32 = 1.0 / 65_536.0;
 /// Number of silent frames that are encoded, until the encoder's delay and overlap are empty.
 const SILENT_FRAMES: u32 = 3;
-/// The flag of a stereo packet in its first byte (RFC 6716 §3.1).
-const STEREO: u8 = 0x04;
 /// Maximum size of an Opus packet with one frame (RFC 6716 §3.2.1).
 const PACKET_BYTES_MAX: usize = 1276;
 
@@ -70,9 +66,7 @@ pub(crate) struct Input {
     codec: AudioCodec,
     side: Side,
     /// Created for the first packet, because it is large.
-    opus: Option<Box<OpusDecoder>>,
-    /// Whether a stereo packet has come. The library's mono decoder would cancel some of its bands.
-    is_stereo: bool,
+    opus: Option<Decoder>,
     /// The time after the last mixed sample, and that sample.
     end: i64,
     last: [f32; 2],
@@ -84,7 +78,6 @@ impl Input {
             codec,
             side,
             opus: None,
-            is_stereo: false,
             end: 0,
             last: [0.0; 2],
         }
@@ -92,7 +85,7 @@ impl Input {
 
     /// Returns the number of samples at 48 kHz for each tick of the RTP clock.
     pub(crate) const fn scale(&self) -> u32 {
-        RATE as u32 / self.codec.clock_rate()
+        RATE / self.codec.clock_rate()
     }
 
     /// Returns the length of a packet's sound.
@@ -104,7 +97,7 @@ impl Input {
     }
 
     fn channels(&self) -> usize {
-        1 + usize::from(self.is_stereo)
+        1 + usize::from(self.codec == AudioCodec::Opus)
     }
 
     /// Decodes `samples` from a packet or, with `is_lost`, those before it.
@@ -137,40 +130,21 @@ impl Input {
         is_lost: bool,
         pcm: &mut Vec<f32>,
     ) -> Option<()> {
-        if !self.is_stereo && payload.first().is_some_and(|toc| toc & STEREO != 0) {
-            self.is_stereo = true;
-            self.opus = None;
+        if self.opus.is_none() {
+            self.opus = Decoder::new(RATE, Channels::Stereo).ok();
         }
-        let channels = self.channels();
-        pcm.resize(samples * channels, 0.0);
-        // A decoder that has panicked or diverged is not used again.
-        let mut decoder = self
+        pcm.resize(samples * 2, 0.0);
+        let decoded = self
             .opus
-            .take()
-            .or_else(|| OpusDecoder::new(RATE, channels).ok().map(Box::new))?;
-        let decode = if is_lost {
-            OpusDecoder::decode_fec
-        } else {
-            OpusDecoder::decode
-        };
-        // A publisher's packet can make `opus-rs` panic, which must not end the recording.
-        let decoded = catch_unwind(AssertUnwindSafe(|| {
-            decode(&mut decoder, payload, samples, pcm)
-        }))
-        .ok()?;
-        if !pcm
-            .iter()
-            .fold(true, |all, sample| all & sample.is_finite())
-        {
-            return None;
-        }
-        self.opus = Some(decoder);
-        (decoded == Ok(samples) && samples > 0).then_some(())
+            .as_mut()?
+            .decode_float(payload, pcm, is_lost)
+            .ok()?;
+        (decoded == samples && samples > 0).then_some(())
     }
 }
 
 pub(crate) struct Mixer {
-    encoder: Box<OpusEncoder>,
+    encoder: Encoder,
     /// The time of the first sample in `sum`.
     pub(crate) time: i64,
     pub(crate) sum: Vec<[f32; 2]>,
@@ -180,15 +154,19 @@ pub(crate) struct Mixer {
 
 impl Mixer {
     pub(crate) fn new(bitrate_bps: u32) -> Self {
-        let mut encoder = Box::new(
-            OpusEncoder::new(RATE, 2, Application::Audio).expect("Opus has this rate and stereo"),
-        );
-        encoder.bitrate_bps = bitrate_bps as i32;
-        encoder.complexity = 3;
-        // See `findings/opus-rs-hybrid-ignores-bitrate.sh`.
-        encoder.use_cbr = bitrate_bps < 20_000;
+        let encoder =
+            Encoder::new(RATE, Channels::Stereo, Application::Audio).and_then(|mut encoder| {
+                // libopus clamps any positive bitrate to its range.
+                encoder.set_bitrate(Bitrate::Bits(
+                    bitrate_bps.try_into().unwrap_or(i32::MAX).max(1),
+                ))?;
+                // A variable bitrate overshoots a low target by a third.
+                encoder.set_vbr(bitrate_bps >= 20_000)?;
+                encoder.set_complexity(3)?;
+                Ok(encoder)
+            });
         Self {
-            encoder,
+            encoder: encoder.expect("libopus accepts these settings"),
             time: 0,
             sum: Vec::new(),
             pcm: Vec::new(),
@@ -287,7 +265,7 @@ impl Mixer {
             return None;
         }
         let mut packet = [0; PACKET_BYTES_MAX];
-        let length = self.encoder.encode(&self.pcm, SAMPLES, &mut packet).ok()?;
+        let length = self.encoder.encode_float(&self.pcm, &mut packet).ok()?;
         Some(Frame::opus(time, Bytes::copy_from_slice(&packet[..length])))
     }
 }

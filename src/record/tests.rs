@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use opus_rs::{Application, OpusDecoder, OpusEncoder};
+use opus::{Application, Bitrate, Channels, Decoder, Encoder};
 
 use crate::container::Frame;
 use crate::{
@@ -41,14 +41,14 @@ fn rtp(ssrc: u32, sequence: u16, timestamp: u32, marker: bool, payload: &[u8]) -
 }
 
 fn tone(frames: usize) -> Vec<Vec<u8>> {
-    let mut encoder = OpusEncoder::new(48_000, 1, Application::Audio).expect("valid");
+    let mut encoder = Encoder::new(48_000, Channels::Mono, Application::Audio).expect("valid");
     let pcm: Vec<_> = (0..960)
         .map(|at| (at as f32 * std::f32::consts::TAU / 96.0).sin() / 2.0)
         .collect();
     let mut packet = [0; 1276];
     (0..frames)
         .map(|_| {
-            let length = encoder.encode(&pcm, 960, &mut packet).expect("valid");
+            let length = encoder.encode_float(&pcm, &mut packet).expect("valid");
             packet[..length].to_vec()
         })
         .collect()
@@ -134,12 +134,12 @@ fn frames(format: Format, chunks: &[Chunk]) -> Vec<Frame> {
 
 /// Returns start and end of each tone in both channels, in milliseconds.
 fn tones(frames: &[Frame]) -> [Vec<(i64, i64)>; 2] {
-    let mut decoder = OpusDecoder::new(48_000, 2).expect("valid");
+    let mut decoder = Decoder::new(48_000, Channels::Stereo).expect("valid");
     let mut pcm = [[0.0; 2]; 960];
     let mut found = [Vec::new(), Vec::new()];
     for frame in frames.iter().filter(|frame| frame.data.len() > 3) {
         decoder
-            .decode(&frame.data, 960, pcm.as_flattened_mut())
+            .decode_float(&frame.data, pcm.as_flattened_mut(), false)
             .expect("valid");
         for (samples, time) in pcm.iter().zip(frame.time..) {
             for (tones, _) in found
@@ -251,9 +251,9 @@ fn malformed_and_repeated_packets_cost_only_themselves() {
 #[test]
 fn stereo_stream_on_one_channel_is_the_mean_of_its_own_two() {
     // At a low bitrate, Opus codes opposite channels as one, with an inverted phase.
-    let mut encoder = OpusEncoder::new(48_000, 2, Application::Audio).expect("valid");
-    encoder.bitrate_bps = 48_000;
-    let mut decoder = OpusDecoder::new(48_000, 2).expect("valid");
+    let mut encoder = Encoder::new(48_000, Channels::Stereo, Application::Audio).expect("valid");
+    encoder.set_bitrate(Bitrate::Bits(48_000)).expect("valid");
+    let mut decoder = Decoder::new(48_000, Channels::Stereo).expect("valid");
     let mut input = crate::mixer::Input::new(AudioCodec::Opus, Side::Left);
     let mut mixer = crate::mixer::Mixer::new(128_000);
     let mut expected = Vec::new();
@@ -268,10 +268,10 @@ fn stereo_stream_on_one_channel_is_the_mean_of_its_own_two() {
         let mut pcm = Vec::from_iter(samples.map(|sample| [sample, -0.5 * sample]));
         let mut payload = [0; 1276];
         let length = encoder
-            .encode(pcm.as_flattened(), 960, &mut payload)
+            .encode_float(pcm.as_flattened(), &mut payload)
             .expect("valid");
         decoder
-            .decode(&payload[..length], 960, pcm.as_flattened_mut())
+            .decode_float(&payload[..length], pcm.as_flattened_mut(), false)
             .expect("valid");
         expected.extend(pcm.iter().map(|[left, right]| [(left + right) / 2.0, 0.0]));
         let packet = crate::jitter::Packet {

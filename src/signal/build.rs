@@ -8,7 +8,7 @@ use std::process::Command;
 
 /// The `livekit-protocol` version. A test in `json/tests.rs` checks that it equals the version
 /// in the workspace's `Cargo.toml`.
-const VERSION: &str = "0.8.3";
+const VERSION: &str = "0.13.0";
 const FILES: [&str; 7] = [
     "livekit_room.proto",
     "livekit_agent_dispatch.proto",

@@ -45,8 +45,10 @@ pub struct SessionLimits {
     pub identity_bytes_max: usize,
     /// Maximum length of a participant name in an update, in bytes.
     pub name_bytes_max: usize,
-    /// Maximum number of tracks that a participant publishes, and that it receives.
+    /// Maximum number of tracks that a participant publishes.
     pub tracks_max: usize,
+    /// Maximum number of tracks that a client receives. Further subscriptions get an error, and are pending.
+    pub subscriptions_max: usize,
     /// Maximum number of audio tracks that a client receives. Further subscriptions are pending.
     pub audio_subscriptions_max: usize,
     /// Maximum number of video tracks that a client receives. Further subscriptions are pending.
@@ -59,9 +61,6 @@ pub struct SessionLimits {
     pub encoding_name_bytes_max: usize,
     /// Maximum number of pending Raft proposals per session. Further client requests are rejected.
     pub proposals_max: usize,
-    /// Maximum bytes queued for a data channel that is not open yet. A full queue drops its oldest
-    /// messages.
-    pub data_queue_bytes_max: usize,
     /// Maximum size of a data message, in bytes.
     pub data_message_bytes_max: usize,
     /// Maximum length of a data blob's key, in bytes.
@@ -78,6 +77,16 @@ pub struct SessionLimits {
     pub update_bytes_per_second: u32,
 }
 
+impl SessionLimits {
+    /// Returns the size limit of a client's messages in a room with this many tracks. A resume repeats an offer
+    /// and an answer, which take up to 8 KiB for each track. The configured limit has room for 250.
+    #[must_use]
+    pub fn signal_message_bytes_for(&self, tracks: usize) -> usize {
+        let further = tracks.min(self.subscriptions_max).saturating_sub(250);
+        self.signal_message_bytes_max.saturating_add(further << 13)
+    }
+}
+
 impl Default for SessionLimits {
     fn default() -> Self {
         Self {
@@ -90,13 +99,13 @@ impl Default for SessionLimits {
             identity_bytes_max: 256,
             name_bytes_max: 256,
             tracks_max: 250,
+            subscriptions_max: flotilla_model::limit::RECEIVED_TRACKS_MAX,
             audio_subscriptions_max: usize::MAX,
             video_subscriptions_max: usize::MAX,
             data_tracks_max: None,
             dispatches_max: None,
             encoding_name_bytes_max: 32,
             proposals_max: 256,
-            data_queue_bytes_max: 4 << 20,
             data_message_bytes_max: 256 << 10,
             data_blob_key_bytes_max: 256,
             data_blobs_bytes_max: 64_000,
@@ -172,7 +181,7 @@ pub struct RecordingConfig {
     pub max_duration: Option<Duration>,
     /// Whether a recorded room refuses tracks that its recording would leave out.
     pub refuses_unrecordable_tracks: bool,
-    /// How long a node repeats a failed request to a store.
+    /// How long a node repeats a failed request to a store, once it has stopped recording.
     pub store_timeout: Duration,
 }
 
@@ -212,7 +221,7 @@ impl Default for RecordingConfig {
             max_file_bytes: 40_000_000_000,
             max_duration: None,
             refuses_unrecordable_tracks: false,
-            store_timeout: Duration::from_secs(1800),
+            store_timeout: Duration::from_hours(24),
         }
     }
 }
@@ -317,13 +326,12 @@ pub struct SessionConfig {
 const FAILOVER_MARGIN: Duration = Duration::from_secs(5);
 
 impl SessionConfig {
-    /// Returns the ping timeout in a region that has a backup region. SDKs on the Rust core try only one resume,
-    /// so theirs outlasts the failover of a lost region's URL.
+    /// Returns the ping timeout in a region that has a backup region. Swift and the SDKs on the Rust core try only one
+    /// resume, so theirs outlasts the failover of a lost region's URL.
     pub(crate) fn ping_timeout_with_backup(&self, client: &Client) -> Duration {
-        if !self.has_remote_standby_candidate
-            || self.url_failover.is_zero()
-            || !has_rust_core(client)
-        {
+        let resumes_once =
+            has_rust_core(client) || client.sdk == livekit_protocol::client_info::Sdk::Swift as i32;
+        if !self.has_remote_standby_candidate || self.url_failover.is_zero() || !resumes_once {
             return self.ping_timeout;
         }
         self.ping_timeout

@@ -15,7 +15,11 @@ use livekit_protocol as proto;
 use crate::config::{EnabledCodec, PROTOCOL, SessionConfig};
 
 mod job;
+mod sender;
 mod track;
+
+pub(crate) use sender::disconnected;
+pub use sender::{departure, introduction};
 
 pub(crate) use job::{job_in_room, job_info};
 pub use track::{codecs, features, track_info, track_of};
@@ -150,6 +154,7 @@ pub fn permission_info(permission: &Permission) -> proto::ParticipantPermission 
         agent: permission.agent,
         can_subscribe_metrics: permission.can_subscribe_metrics,
         can_manage_agent_session: permission.can_manage_agent_session.unwrap_or(false),
+        can_receive_sensitive_data: Vec::new(),
     }
 }
 

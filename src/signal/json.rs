@@ -144,6 +144,19 @@ fn normalize(value: &mut Value, message: &MessageDescriptor) -> Result<(), JsonE
     Ok(())
 }
 
+/// Returns the dotted path of the first field that `message` does not have.
+pub(crate) fn unknown_field(value: &mut Value, message: &MessageDescriptor) -> Option<String> {
+    value.as_object_mut()?.iter_mut().find_map(|(key, value)| {
+        let field = message.get_field_by_json_name(key);
+        let Some(field) = field.or_else(|| message.get_field_by_name(key)) else {
+            return Some(key.clone());
+        };
+        let nested = nested_message(&field)?;
+        let inner = items(value).find_map(|item| unknown_field(item, &nested))?;
+        Some(format!("{key}.{inner}"))
+    })
+}
+
 /// Encodes a message with snake case names, including fields that have their default value.
 pub(crate) fn write<T: Described>(message: &T) -> Vec<u8> {
     serialize(&message.encode_to_vec(), &T::descriptor())

@@ -1,7 +1,7 @@
 //! A sans-IO implementation of LiveKit's signal protocol and server API.
 //!
 //! `flotilla-node` feeds requests, room events and media events to [`session::Session`]. The
-//! session returns replies, Raft proposals, media commands and data messages. The `api` module
+//! session returns replies, Raft proposals, media commands and commands for its data port. The `api` module
 //! converts Twirp requests into commands or queries.
 //!
 //! This crate uses no sockets, tasks, clock or ambient randomness.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use flotilla_model::id::{Epoch, TrackSid};
 pub use flotilla_model::media::{
     CandidateProtocol, Channel, ConnectionQuality, PathEvent, Quirks, Settings, Withheld,
@@ -143,15 +142,6 @@ pub enum Command {
         track: TrackSid,
         /// The subscriber's new settings for the track.
         settings: Settings,
-    },
-    /// Sends a `DataPacket` to this client.
-    SendData {
-        /// The client's primary peer connection.
-        target: Target,
-        /// The data channel to send on.
-        channel: Channel,
-        /// The encoded packet.
-        payload: Bytes,
     },
 }
 
@@ -297,13 +287,6 @@ pub enum Event {
         target: Target,
         /// The data channel that opened.
         channel: Channel,
-    },
-    /// A `DataPacket` from the client.
-    Data {
-        /// The data channel on which the packet arrived.
-        channel: Channel,
-        /// The encoded packet.
-        payload: Bytes,
     },
     /// The highest quality that subscribers request for a published video track has changed.
     QualityWanted {

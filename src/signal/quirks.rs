@@ -32,20 +32,14 @@ pub(crate) fn needs_exact_replay(client: &Client) -> bool {
 }
 
 /// Whether a client resumes promptly only if its signal connection ends without a `LeaveRequest`.
-/// The Android SDK waits for that end, and the others would join again.
+/// The Android SDK waits for that end, and some versions of the others would join again.
 pub(crate) fn resumes_on_close(client: &Client) -> bool {
     client.protocol <= 12
         || has_rust_core(client)
         || matches!(Sdk::try_from(client.sdk), Ok(Sdk::Android | Sdk::Flutter))
 }
 
-/// Whether the SDK waits 15 s for the response to a resume. Others join again after 5 s.
-#[must_use]
-pub const fn waits_long_for_resume(client: &ClientInfo) -> bool {
-    client.sdk == Sdk::Js as i32
-}
-
-/// Whether a client overlooks a WebSocket close frame, and notices only the end of a TCP connection without one.
+/// Whether a client may overlook a WebSocket close frame, and notices only the end of a TCP connection without one.
 #[must_use]
 pub fn ignores_close_frame(client: &ClientInfo) -> bool {
     matches!(client.sdk(), Sdk::Android | Sdk::Swift)

@@ -100,9 +100,14 @@ impl RoomTemplate {
     /// Returns what to add to the room, with its automatic egress sealed.
     #[must_use]
     pub fn into_setup(self, config: &SessionConfig) -> RoomSetup {
-        let egress = self.egress.map(|EgressTemplate(egress)| {
-            if egress == Box::default() {
-                tracing::warn!("a room's `egress` has no `room`, `participant` or `tracks`; see docs/workers.md");
+        let egress = self.egress.map(|EgressTemplate(mut egress)| {
+            let unsupported = [
+                egress.room_egress.take().is_some(),
+                egress.participant_egress.take().is_some(),
+                egress.track_egress.take().is_some(),
+            ];
+            if unsupported.contains(&true) || egress == Box::default() {
+                tracing::warn!("only `room`, `participant` and `tracks` of a room's `egress` take effect; see docs/workers.md");
             }
             Arc::new(AutoEgress {
                 reseals: 0,
@@ -154,6 +159,28 @@ pub(crate) fn agent_request(dispatch: proto::RoomAgentDispatch) -> Arc<AgentRequ
 mod tests {
     use super::*;
     use crate::fixture;
+
+    #[test]
+    fn automatic_egress_stores_no_unsupported_field() {
+        let config = fixture::config();
+        let sealed_len = |room_egress| {
+            let template = RoomTemplate::from(proto::CreateRoomRequest {
+                egress: Some(proto::RoomEgress {
+                    room_egress,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            });
+            template
+                .into_setup(&config)
+                .egress
+                .expect("is given")
+                .sealed
+                .0
+                .len()
+        };
+        assert_eq!(sealed_len(Some(Default::default())), sealed_len(None));
+    }
 
     #[test]
     fn either_bound_of_the_playout_delay_replaces_both_default_bounds() {

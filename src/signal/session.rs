@@ -24,7 +24,7 @@ use thiserror::Error;
 
 use crate::config::SessionConfig;
 use crate::connect::{Connect, HttpError, JoinParameters, Reconnect};
-use crate::data::DataOut;
+use crate::data::{self as port, DataOut};
 use crate::id_source::IdSource;
 use crate::media;
 use crate::roster::{Batch, Infos};
@@ -153,15 +153,8 @@ pub enum Input<'a> {
     Read(Result<&'a State, CommitError>),
     /// A media engine event for this session's peer connections.
     Media(media::Event),
-    /// A data message from another participant or from the server API.
-    Data(Arc<DataOut>),
-    /// A data message from a node that did not yet know of this participant's takeover. The session
-    /// drops the message unless it is next in sequence. The sending node later replays dropped
-    /// messages in order.
-    EarlyData(Arc<DataOut>),
-    /// Whether other nodes still have to replay data messages after a takeover. While true,
-    /// out-of-order messages stay buffered, for at most 5 s after the takeover.
-    ReplaysPending(bool),
+    /// The client may not know the sender of this message, which waits for [`port::Command::Announced`].
+    Announce(Arc<DataOut>),
     /// Audio levels of the room's local and remote tracks, from 0 (silent) to 1. A track that
     /// becomes silent reports 0 once.
     Speakers(&'a [(TrackSid, f32)]),
@@ -268,8 +261,8 @@ pub enum Output {
     Read,
     /// Send a command to the media engine.
     Media(media::Command),
-    /// Deliver a data message to the room's local and remote sessions.
-    Data(Arc<DataOut>),
+    /// Pass a command to the client's [`port::Port`].
+    Data(port::Command),
     /// Refuse the join with this HTTP response. The session then closes. If the join proposal may
     /// still commit, the session first proposes a leave.
     Refuse(HttpError),
@@ -305,15 +298,7 @@ pub struct Discards {
     /// Number of client change requests refused because they are too large or the proposal queue is
     /// full.
     pub refused_changes: u64,
-    /// Data packets that are malformed or too long.
-    pub malformed_data: u64,
-    /// Data packets dropped because the sender lacks permission.
-    pub refused_data: u64,
-    /// Data packets with a sequence number that was already seen.
-    pub duplicate_data: u64,
-    /// Data packets dropped from a full queue before the data channel opened.
-    pub overflowed_data: u64,
-    /// Requests refused with `LimitExceeded`.
+    /// Requests refused with `LimitExceeded`, and subscriptions beyond the fixed limit.
     pub limited_requests: u64,
     /// Number of SDP offers replaced by a newer offer before they reached the media engine.
     pub replaced_offers: u64,
@@ -324,15 +309,11 @@ pub struct Discards {
 impl Discards {
     /// Returns every counter with its metric label.
     #[must_use]
-    pub const fn by_reason(&self) -> [(&'static str, u64); 10] {
+    pub const fn by_reason(&self) -> [(&'static str, u64); 6] {
         [
             ("unknown_request", self.unknown_requests),
             ("malformed_description", self.malformed_descriptions),
             ("refused_change", self.refused_changes),
-            ("malformed_data", self.malformed_data),
-            ("refused_data", self.refused_data),
-            ("duplicate_data", self.duplicate_data),
-            ("overflowed_data", self.overflowed_data),
             ("limit_exceeded", self.limited_requests),
             ("replaced_offer", self.replaced_offers),
             ("merged_update", self.merged_updates),
@@ -358,7 +339,7 @@ enum Phase {
     /// The participant's leave is proposed to the Raft log but not yet applied.
     Leaving(Leaving),
     /// The session ignores all input. If the participant moved to another node, the state is
-    /// retained to forward its last data messages.
+    /// retained for the handover of its connections.
     Ended(Option<Box<Live>>),
 }
 
@@ -409,10 +390,7 @@ impl Session {
     /// Handles one input. Call [`Self::poll`] afterwards until it returns `None`.
     pub fn handle(&mut self, now: Instant, input: Input<'_>) {
         self.core.now = now;
-        let is_traffic = matches!(
-            input,
-            Input::Data(_) | Input::Speakers(_) | Input::Media(media::Event::Data { .. })
-        );
+        let is_traffic = matches!(input, Input::Announce(_) | Input::Speakers(_));
         if let Input::Refresh { viewers, .. } = input {
             self.core.viewers = viewers;
         }
@@ -436,10 +414,12 @@ impl Session {
                 }
                 Flow::Stay
             }
-            Input::ReplaysPending(is_pending) => {
-                self.core.replays_pending = is_pending;
-                if is_pending && let Phase::Live(live) = &mut self.phase {
-                    live.start_reordering(now);
+            Input::Announce(message) => {
+                match &mut self.phase {
+                    Phase::Live(live) => live.announce_sender(&mut self.core, message),
+                    _ => self
+                        .core
+                        .data(port::Command::Announced(message, port::Listing::Unlisted)),
                 }
                 Flow::Stay
             }
@@ -453,7 +433,7 @@ impl Session {
             other => match &mut self.phase {
                 Phase::Live(live) => live.handle(&mut self.core, now, other),
                 Phase::Joining(pending) => {
-                    pending.handle(&mut self.core, other);
+                    pending.handle(other);
                     Flow::Stay
                 }
                 Phase::Adopting(adoption) => match adoption.handle(&mut self.core, now, other) {
@@ -490,6 +470,13 @@ impl Session {
         self.core.viewers = viewers;
     }
 
+    /// Supplies [`port::Port::accepted`], for the response to the next resume.
+    pub fn set_accepted(&mut self, sequence: u32) {
+        if let Phase::Live(live) = &mut self.phase {
+            live.channels.last_sequence = live.channels.last_sequence.max(sequence);
+        }
+    }
+
     /// Returns the next output.
     pub fn poll(&mut self) -> Option<Output> {
         self.core.poll()
@@ -499,7 +486,7 @@ impl Session {
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let own = match &self.phase {
-            Phase::Live(live) => live.deadline(&self.core),
+            Phase::Live(live) => live.deadline(),
             Phase::Adopting(adoption) => Some(adoption.deadline()),
             Phase::Joining(_) | Phase::Leaving(_) => None,
             Phase::Ended(_) => return None,

@@ -306,8 +306,9 @@ async fn suspended_node_is_declared_lost_even_in_a_region_without_participants()
     wait(TIMEOUT, "all nodes are idle again", all_idle)?;
 
     let client = connect(&mut cluster, 1, "first").await?;
-    ensure!(!is_idle(1)?, "node 1 serves a participant");
-    wait(TIMEOUT, "node 2 leaves idle mode", || Ok(!is_idle(2)?))?;
+    wait(TIMEOUT, "nodes 1 and 2 know of the participant", || {
+        Ok(!is_idle(1)? && !is_idle(2)?)
+    })?;
     client.leave().await;
     wait(TIMEOUT, "an empty room does not count", all_idle)?;
     cluster.stop()

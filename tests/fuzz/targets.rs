@@ -320,6 +320,7 @@ fn continue_peer(
         channels: vec![(Channel::Reliable, 1), (Channel::Lossy, 3)],
         sequence: 7,
         logs: Vec::new(),
+        sent: Vec::new(),
     };
     let mut commands = vec![
         Command::CreatePeer {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use testkit::cluster::{Ports, node_config, server_config};
 use testkit::process::cpu_time;
-use testkit::token::{KEY, SECRET};
 
 use crate::Arguments;
 use crate::calibration::Calibration;
@@ -75,32 +75,24 @@ pub(crate) fn measure(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-fn port(node: u16) -> u16 {
-    7000 + 100 * node
+fn ports(node: u16) -> Ports {
+    Ports::from(7000 + 100 * node)
 }
 
 fn kind((name, binary): (&'static str, &Path), node: u16, nodes: u16, folder: &Path) -> Kind {
-    let at = |port: u16| format!("{SERVER_ADDRESS}:{port}");
-    let mut config = json!({
-        "port": port(node),
-        "bind_addresses": [SERVER_ADDRESS],
-        "keys": { KEY: SECRET },
-        "rtc": { "udp_port": port(node) + 2, "tcp_port": port(node) + 1, "node_ip": SERVER_ADDRESS },
-    });
+    let address = SERVER_ADDRESS.parse().expect("an address");
+    let mut config = server_config(address, ports(node));
     let mut arguments = Vec::new();
     if name != LIVEKIT {
         arguments.push("start".to_owned());
+        let seeds =
+            Vec::from_iter((0..nodes).map(|one| format!("{address}:{}", ports(one).cluster)));
+        let data = folder.join(node.to_string());
+        config = node_config(u64::from(node) + 1, (address, ports(node)), &data, &seeds);
         config["development"] = json!(true);
-        config["admin"] = json!({ "bind": format!("127.0.0.1:{}", port(node) + 11) });
-        config["cluster"] = json!({
-            "node_id": node + 1,
-            "secret": "the secret of the benchmark",
-            "data_dir": folder.join(node.to_string()),
-            "bind": at(port(node) + 10),
-            "seeds": (0..nodes).map(|node| at(port(node) + 10)).collect::<Vec<_>>(),
-            "bootstrap_expect": nodes,
-        });
+        config["cluster"]["bootstrap_expect"] = json!(nodes);
     }
+    config["rtc"]["tcp_port"] = json!(ports(node).http + 1);
     arguments.extend(["--config-body".to_owned(), config.to_string()]);
     Kind {
         name,
@@ -122,7 +114,7 @@ fn run(
     let servers: Vec<Server> = (0..nodes).map(start).collect::<Result<_>>()?;
     let cpu = || -> Result<Duration> { servers.iter().map(|one| cpu_time(one.process.id())).sum() };
     std::thread::sleep(START);
-    let urls = (0..nodes).map(|node| format!("--url=ws://{SERVER_ADDRESS}:{}", port(node)));
+    let urls = (0..nodes).map(|node| format!("--url=ws://{SERVER_ADDRESS}:{}", ports(node).http));
     let mut generator = network
         .command(
             End::Client,

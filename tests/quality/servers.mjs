@@ -1,12 +1,14 @@
 // Starts the nodes of Flotilla and LiveKit on their hosts, and signs tokens for them.
 // Also reads Flotilla's bandwidth estimates from its log.
 
+import { execFileSync } from 'node:child_process';
 import { createHmac } from 'node:crypto';
 import fs from 'node:fs';
 
 import { RELAYED_ROUTE, address, directRoute } from './network.mjs';
 import { startProcess, temporary } from './processes.mjs';
 
+const LAUNCHER = `${import.meta.dirname}/../interop/python/launcher.py`;
 const PORT = 7880;
 const CLUSTER_PORT = 7890;
 const API_KEY = 'devkey';
@@ -47,13 +49,15 @@ function startNode(network, { server, host, peer }, options) {
 
 function flotillaConfig(host, nodeId, options) {
   const clusterAddress = `${address(host)}:${CLUSTER_PORT}`;
-  return [
-    `logging: { json: true, level: "info,${ESTIMATE_TARGET}=debug" }`,
-    'admin: { bind: "127.0.0.1:7891" }',
-    `cluster: { name: quality, region: ${host}, node_id: ${nodeId}, secret: ${SECRET},`,
-    `  data_dir: "${temporary}/data-${host}", bind: "${clusterAddress}", advertise: "${clusterAddress}" }`,
-    options.flotillaYaml,
-  ];
+  const settings = {
+    logging: { json: true, level: `info,${ESTIMATE_TARGET}=debug` },
+    admin: { bind: '127.0.0.1:7891' },
+    cluster: { region: host, bind: clusterAddress, advertise: clusterAddress },
+  };
+  const words = [LAUNCHER, `${nodeId}`, `${temporary}/data-${host}`, JSON.stringify(settings)];
+  // Both servers get the same keys.
+  const { keys, ...config } = JSON.parse(execFileSync('python3', words));
+  return [...Object.entries(config).map(([name, value]) => `${name}: ${JSON.stringify(value)}`), options.flotillaYaml];
 }
 
 function livekitConfig(options) {

@@ -4,6 +4,7 @@ The veth pair is set up as in bench-forward, so the clients' receive work is not
 Loopback carries only the traffic between nodes, and the few admin requests and webhooks.
 """
 
+import contextlib
 import ctypes
 import os
 import pathlib
@@ -40,6 +41,27 @@ def cpu_seconds(process):
     if LIBC.clock_getcpuclockid(process.pid, ctypes.byref(clock)):
         return 0
     return time.clock_gettime(clock.value)
+
+
+@contextlib.contextmanager
+def cpu_limit(process, cores):
+    """Gives a process the CPU limit of a container, with cgroup version 1 or 2."""
+    quota, root = round(cores * 100_000), pathlib.Path("/sys/fs/cgroup")
+    if (root / "cgroup.controllers").exists():
+        (root / "cgroup.subtree_control").write_text("+cpu")
+        name, value = "cpu.max", f"{quota} 100000"
+    else:
+        root, name, value = root / "cpu", "cpu.cfs_quota_us", str(quota)
+    group = root / f"flotilla-scale-{process.pid}"
+    group.mkdir()
+    try:
+        (group / name).write_text(value)
+        (group / "cgroup.procs").write_text(str(process.pid))
+        yield
+    finally:
+        process.kill()
+        process.wait()
+        group.rmdir()
 
 
 def shell(script):

@@ -21,9 +21,9 @@ import sys
 import time
 
 from clients import Browser, Clients, build_client
-from network import Network, cpu_seconds, wait_until
+from network import Network, cpu_limit, cpu_seconds, wait_until
 from servers import KEY, SECRET, Servers, WebhookReceiver
-from usage import Usage, per_second
+from usage import Usage, media_thread_seconds, per_second
 
 ROOM = "show"
 # For scenarios whose clients all share one address.
@@ -215,6 +215,56 @@ def kill(count=500, others=0, room_size=0, nodes=3, victim=2, hidden=False, audi
             check_webhooks(receiver, clients, count + others, linger)
 
 
+def meeting(size=100, nodes=3, server="flotilla", cores="0", shards=1, calls=5, timeout=120):
+    """All join one room within ten seconds, publish audio and subscribe to everything. Then one speaks, and its node dies.
+
+    The others send a packet a second. `calls` calls of two run beside the meeting. Fails unless all receive all tracks.
+    """
+    with Network() as network:
+        clients, callers = Clients(network), Clients(network)
+        config = HIGH_LIMITS | ({"rtc": {"shards": shards}} if server == "flotilla" else {})
+        servers = Servers(network, ["default"] * nodes, config, cores, server)
+        for process in (clients, callers):
+            process.request("set_packet_rate", packet_rate=50)
+        callers.join("caller", 2 * calls, servers.urls, room="call", room_size=2, publish=True)
+        wait_for_media(callers, 2 * calls)
+        callers.request("start_measurement", group="caller")
+        rate = max(10, size / 10)
+        options = {"room": ROOM, "publish": True, "standby": True, "rate": rate, "resume_urls": servers.urls, "seconds": timeout}
+
+        def complete():
+            return sum(one["streams"] >= size - 1 for group in ("speaker", "listener") for one in clients.details(group))
+
+        def gaps(process, group):
+            return median_and_max([one["max_gap_ms"] for one in process.details(group)])
+
+        usage = Usage(network, servers, clients)
+        clients.join("speaker", 1, servers.urls, **options)
+        clients.join("listener", size - 1, servers.urls, concurrency=size, quiet=True, **options)
+        has_formed = wait_until(lambda: complete() == size, timeout, 0.2)
+        totals, subscriptions = usage.totals(), size * (size - 1)
+        report(
+            server=server, nodes=nodes, size=size, complete=complete(), wait_s=totals["seconds"] - (size - 2) / rate,
+            cpu_us_per_subscription=totals["server_cpu"] * 1e6 / subscriptions,
+            signal_kb_per_subscription=totals["signal_bytes"] / 1000 / subscriptions, memory_mb=servers.memory_mb(),
+            other_calls_gap_ms=gaps(callers, "caller"), client_cores=per_second(totals)["client_cpu"],
+            events=clients.request()["events"],
+        )
+        usage, before = Usage(network, servers, clients), media_thread_seconds(servers.nodes[0])
+        time.sleep(5)
+        threads = [round(new - old, 2) for old, new in zip(before, media_thread_seconds(servers.nodes[0]))]
+        report(cores_while_one_speaks=per_second(usage.totals())["server_cpu"], media_thread_seconds_of_node_0=threads)
+        if has_formed and nodes >= 3 and server == "flotilla":
+            victim = servers.home(ROOM, "speaker-000000")
+            clients.request("start_measurement", group="listener")
+            servers.nodes[victim].kill()
+            time.sleep(10 + size / 20)
+            has_formed = complete() == size
+            report(victim=victim, silence_ms=gaps(clients, "listener"), complete=complete(), events=clients.request()["events"])
+        report(warnings=servers.warnings())
+    sys.exit(not has_formed)
+
+
 def check_webhooks(receiver, clients, count, linger):
     """Lets all viewers leave after `linger` seconds. Each of `count` sids must have one join and then one leave."""
     pair = ["participant_joined", "participant_left"]
@@ -404,15 +454,65 @@ def shards(against, loads=(("voice", 60), ("meeting", 4)), rounds=3, seconds=10)
         report(profile=profile, rooms=rooms, ratio=own / other)
 
 
-def idle(seconds=30):
-    """Measures one node without clients, and then LiveKit's server, on both cores."""
-    for server in ("flotilla", "livekit"):
+def idle(seconds=30, nodes=1, servers=("flotilla", "livekit")):
+    """Measures each node of a cluster without clients, and then LiveKit's server, on both cores."""
+    for server in servers:
         with Network() as network:
-            (node,) = Servers(network, ["region"], {}, "0,1", server).nodes
+            processes = Servers(network, ["region"] * nodes, {}, "0,1", server).nodes
             time.sleep(5)
-            before = cpu_seconds(node)
+            before = [cpu_seconds(node) for node in processes]
             time.sleep(seconds)
-            report(server=server, percent_of_a_core=100 * (cpu_seconds(node) - before) / seconds)
+            for node, used in zip(processes, before):
+                report(server=server, percent_of_a_core=100 * (cpu_seconds(node) - used) / seconds)
+
+
+def overload(cores=0.5, load=0.6, seconds=20):
+    """Fills a node's CPU limit to `load` with meetings of six speakers, and kills a peer with as many listeners.
+
+    The listeners hear five speakers each, who are on the third node. They resume at both survivors.
+    Fails unless the limited node's own meetings hear 98 % of the speech within 400 ms.
+    """
+    size, rate, step = 6, 50, 4
+    config = HIGH_LIMITS | room_config(None, colocate_up_to=0)
+    with Network() as network:
+        clients, servers = Clients(network), Servers(network, ["default"] * 3, config)
+        (limited, _, victim), (own_url, other_url, victim_url) = servers.nodes, servers.urls
+        clients.request("set_packet_rate", packet_rate=rate)
+
+        def measure_load():
+            before = cpu_seconds(limited)
+            time.sleep(2)
+            return (cpu_seconds(limited) - before) / 2 / cores
+
+        with cpu_limit(limited, cores):
+            rooms = used = 0
+            while used < load:
+                assert rooms < 40, f"the nodes' common core is full at a load of {used:.2f}; lower `load`"
+                assert clients.request()["connected"] == rooms * (3 * size - 1), clients.request()["events"]
+                for group, count, url, options in [
+                    ("own", size, own_url, {"room": "own", "publish": True, "probes": True}),
+                    ("speaker", size - 1, other_url, {"room": ROOM, "publish": True}),
+                    ("listener", size, victim_url, {"room": ROOM, "resume_urls": [own_url, other_url]}),
+                ]:
+                    clients.join(group, step * count, [url], rooms * count, 2, room_size=count, **options)
+                rooms += step
+                time.sleep(1)
+                used = measure_load()
+            clients.request("start_measurement", group="own")
+            sent, began = clients.request()["packets_sent"], time.time()
+            victim.kill()
+            time.sleep(seconds)
+            # The speakers skip packets when their own core is late.
+            due = (clients.request()["packets_sent"] - sent) / (2 * size - 1) * size * (size - 1)
+            delays = [delay for client in clients.details("own") for delay in client.get("delays_ms", [])]
+            back = [one["first_packet_at"] - began * 1000 for one in clients.details("listener") if one["resumed_at"] and one["first_packet_at"]]
+            heard = min(1, sum(delay <= 400 for delay in delays) / due)
+            report(
+                meetings=rooms, load=used, load_after=measure_load(), heard=heard, delay_ms=median_and_max(delays),
+                listeners=rooms * size, back=len(back), back_ms=median_and_max([round(ms) for ms in back]),
+                events=clients.request()["events"], warnings=servers.warnings(),
+            )
+    sys.exit(heard < 0.98)
 
 
 def messages(server="flotilla", nodes=3, rooms=60, rates=((2, 1), (10, 0)), seconds=15):
@@ -502,7 +602,7 @@ def check():
     sys.exit(not has_passed)
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, kill, gateway, flash, chat, calls, messages, shards, idle]}
+SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, meeting, kill, gateway, flash, chat, calls, messages, shards, idle, overload]}
 
 
 def parse_value(text):

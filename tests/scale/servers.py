@@ -11,17 +11,19 @@ import re
 import secrets
 import socket
 import subprocess
+import sys
 import threading
 import time
 import urllib.request
 
 from network import SERVER_ADDRESS, wait_until
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "interop/python"))
+from launcher import UNLIMITED, enrol, node_config, spawn
+
 KEY, SECRET = "devkey", secrets.token_hex(20)
-# The ports of node 0. Each further node adds one, or MEDIA_PORTS for media.
+# The ports of node 0. Each further node adds one.
 SIGNAL_PORT, MEDIA_PORT, CLUSTER_PORT, ADMIN_PORT, METRICS_PORT = 12000, 12100, 12300, 12400, 12500
-# Version 0.1.0 needs a UDP port for each shard.
-MEDIA_PORTS = 2
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -56,45 +58,34 @@ class Servers:
                 self._wait_for_voters(regions.index(region))
 
     def _node_config(self, index, region):
-        media_port = MEDIA_PORT + MEDIA_PORTS * index
         config = {
             "port": SIGNAL_PORT + index,
             "bind_addresses": [SERVER_ADDRESS],
             "keys": {KEY: SECRET},
             "logging": {"level": "info"},
-            "rtc": {"udp_port": media_port, "tcp_port": 0, "node_ip": SERVER_ADDRESS},
+            "rtc": {"udp_port": MEDIA_PORT + index, "tcp_port": 0, "node_ip": SERVER_ADDRESS},
         }
         if not self._is_flotilla:
             config["rtc"] |= {"stun_servers": ["127.0.0.1:9"], "use_external_ip": False}
             return config | ({"redis": {"address": "127.0.0.1:6379"}} if self.redis else {})
         address = f"127.0.0.1:{CLUSTER_PORT + index}"
-        config["rtc"]["udp_port"] = f"{media_port}-{media_port + MEDIA_PORTS - 1}"
         config["admin"] = {"bind": f"127.0.0.1:{ADMIN_PORT + index}"}
         config["prometheus"] = {"port": METRICS_PORT + index}
-        # The scenes saturate nodes on purpose.
-        config["limit"] = {"shard_load_percent": 0, "commit_delay": "0s"}
-        config["cluster"] = {
-            "node_id": index + 1,
-            "region": region,
-            "secret": SECRET,
-            "bind": address,
-            "advertise": address,
-            "data_dir": f"{self._network.folder}/data{index}",
-        }
-        return config | self._config | {"rtc": config["rtc"] | self._config.get("rtc", {})}
+        config["cluster"] = {"region": region, "bind": address, "advertise": address}
+        # The scenes saturate nodes on purpose, unless they set limits of their own.
+        limits = {} if "limit" in self._config else UNLIMITED
+        return node_config(index + 1, self._network.folder / f"data{index}", config, limits, self._config)
 
     def _start(self, index, region):
         path, log_path = self._network.folder / f"{index}.yaml", self._network.folder / f"node{index}.log"
         path.write_text(json.dumps(self._node_config(index, region)))
-        with log_path.open("w") as log:
-            if self._is_flotilla:
-                command = [self._program or os.environ["FLOTILLA_BIN"], "start"]
-                enroll = ["join", "--peer", f"127.0.0.1:{CLUSTER_PORT}"] if index else ["init"]
-                subprocess.run([command[0], "cluster", *enroll, "--config", path], stdout=log, stderr=log, check=True)
-            else:
-                command = [os.environ["LIVEKIT_SERVER"]]
-            command = ["taskset", "-c", self._cores, *command, "--config", path]
-            self.nodes.append(self._network.start(command, stdout=log, stderr=log))
+        pinned = ["taskset", "-c", self._cores]
+        if self._is_flotilla:
+            enrol(path, f"127.0.0.1:{CLUSTER_PORT}" if index else None, program=self._program)
+            self.nodes.append(spawn(path, log_path, pinned, self._program, start=self._network.start))
+        else:
+            with log_path.open("w") as log:
+                self.nodes.append(self._network.start([*pinned, os.environ["LIVEKIT_SERVER"], "--config", path], stdout=log, stderr=log))
         address = f"{SERVER_ADDRESS}:{SIGNAL_PORT + index}"
         self.urls.append(f"ws://{address}")
         assert wait_until(lambda: HTTP.open(f"http://{address}/", timeout=5), 30), log_path.read_text()[-1000:]
@@ -129,6 +120,11 @@ class Servers:
             if route["from_region"] != route["to_region"]:
                 return int(route["to"]) - 1
         return None
+
+    def home(self, room, identity):
+        """Returns the index of a participant's node."""
+        listed = json.loads(self._command("admin", "participants", room, "--address", f"127.0.0.1:{ADMIN_PORT}"))
+        return next(int(one["home"]) - 1 for one in listed["participants"] if one["identity"] == identity)
 
     def memory_mb(self):
         """Returns the resident memory of each node."""

@@ -15,6 +15,13 @@ def machine_cpu_seconds():
     return (user + nice + system + sum(others)) / os.sysconf("SC_CLK_TCK")
 
 
+def media_thread_seconds(process):
+    """Returns the CPU time of each of a node's media threads."""
+    threads = sorted(pathlib.Path(f"/proc/{process.pid}/task").iterdir(), key=lambda thread: int(thread.name))
+    media = [thread for thread in threads if (thread / "comm").read_text().startswith("shard-")]
+    return [int((thread / "schedstat").read_text().split()[0]) / 1e9 for thread in media]
+
+
 class Usage:
     """An interval that begins now. `other_cpu` is the CPU time of processes outside the run, and of Chromium."""
 

@@ -45,8 +45,6 @@ bugs! {
     LeaseNotChecked = "lease-not-checked",
     /// The leader declares a node lost without first asking other nodes to ping that node.
     LossWithoutQuorum = "loss-without-quorum",
-    /// A node allows an idle peer to stop pinging, but then treats the missing pings as a failure.
-    PingPauseIgnored = "ping-pause-ignored",
     /// After a takeover, the previous home keeps serving the participant. That node receives no
     /// claim, and ignores the move in the Raft log.
     PreviousHomeKeepsServing = "previous-home-keeps-serving",
@@ -60,6 +58,10 @@ bugs! {
     RelayLeaked = "relay-leaked",
     /// Data messages that a participant missed during a takeover are not resent.
     MovesNotReplayed = "moves-not-replayed",
+    /// No node passes on a copy or a replay of a message of the server API.
+    ApiNotReplayed = "api-not-replayed",
+    /// The same for a hidden participant's message.
+    HiddenNotReplayed = "hidden-not-replayed",
     /// A node delivers a data message too early, before its replicated state has caught up with the
     /// sender's.
     DataBeforeRevision = "data-before-revision",

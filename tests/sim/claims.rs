@@ -85,9 +85,9 @@ impl World {
         process
             .checkpoints
             .put_claim(now, &sid, NodeId(from), epoch);
-        process
-            .rooms
-            .release(&request.room.as_str().into(), &sid, epoch, done);
+        if let Some(inbox) = process.rooms.inbox_of(&request.room.as_str().into(), &sid) {
+            inbox.deliver(flotilla_node::inbox::Message::Release(epoch, done));
+        }
         let session = process
             .sessions
             .iter()

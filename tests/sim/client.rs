@@ -4,7 +4,7 @@
 //! retransmission. It resumes on the node that the load balancer picks. It rejoins only on request
 //! or after its resume attempts fail.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_model::id::{ParticipantSid, TrackSid};
@@ -14,8 +14,7 @@ use flotilla_signal::proto::leave_request::Action;
 use flotilla_signal::proto::signal_request::Message as Request;
 use flotilla_signal::proto::signal_response::Message as Response;
 
-use prost::Message as _;
-
+use crate::backend::{Backend, label_of, packet};
 use crate::message::{Association, Message};
 use crate::net::Endpoint;
 use crate::observer::Fact;
@@ -114,6 +113,10 @@ pub struct Client {
     /// Whether its last takeover had a checkpoint. The model of a late `SyncState` applies only then,
     /// because those SDKs otherwise join again.
     pub has_checkpoint: bool,
+    /// Sends messages to the client's room through the server API.
+    pub backend: Backend,
+    /// The senders in `received` whose messages show no number to the SDK.
+    anonymous: BTreeSet<ParticipantSid>,
     sdk: Sdk,
     /// Whether `SyncState` waits for the media connection.
     owes_sync_state: bool,
@@ -151,6 +154,8 @@ impl Client {
             others: BTreeMap::new(),
             last_packet_at: BTreeMap::new(),
             has_checkpoint: true,
+            backend: Backend::default(),
+            anonymous: BTreeSet::new(),
             owes_sync_state: false,
             sdk: if rng.per_mille(400) {
                 [Sdk::Rust, Sdk::Go, Sdk::Swift][number % 3]
@@ -251,12 +256,15 @@ impl World {
             Timer::Tick => {
                 self.after(TICK_INTERVAL, SimEvent::Client(number, Timer::Tick));
                 self.client_tick(number);
+                if number.is_multiple_of(3) && self.now.0 < ms(self.plan.heal_ms()) + DATA_END {
+                    self.backend_tick(number);
+                }
             }
         }
     }
 
     /// Picks a random node as a load balancer would, preferring ready nodes.
-    fn balance(&mut self) -> Option<u64> {
+    pub(crate) fn balance(&mut self) -> Option<u64> {
         let up = |id: &u64| self.nodes[id].process.is_some() && !self.nodes[id].removed;
         let all: Vec<u64> = self.nodes.keys().copied().filter(up).collect();
         let ready: Vec<u64> = all
@@ -585,27 +593,29 @@ impl World {
     }
 
     fn client_data(&mut self, number: usize, payload: &Bytes) {
-        let Ok(packet) = proto::DataPacket::decode(payload.clone()) else {
+        let Some((sender, sequence, is_shown)) = label_of(payload) else {
             return;
         };
-        let sender = ParticipantSid(packet.participant_sid);
         let client = &mut self.clients[number];
+        if !is_shown {
+            client.anonymous.insert(sender.clone());
+        }
         let last = client.received.get(&sender).copied();
-        // Drop duplicate data messages, as LiveKit's SDKs do.
-        if last.is_some_and(|last| packet.sequence <= last) {
+        // Each takeover makes a new association here, after which any message may repeat.
+        if last.is_some_and(|last| sequence <= last) {
             self.observer.coverage.repeats_dropped += 1;
             return;
         }
-        client.received.insert(sender.clone(), packet.sequence);
+        client.received.insert(sender.clone(), sequence);
         let own = client.sid.clone();
         let away = client.away(self.now);
-        self.mark(u64::from(packet.sequence) << 8 | number as u64);
+        self.mark(u64::from(sequence) << 8 | number as u64);
         if let Some(own) = own {
             self.fact(&Fact::Received {
                 client: number,
                 own: &own,
                 sender: &sender,
-                sequence: packet.sequence,
+                sequence,
                 last,
                 away,
             });
@@ -616,15 +626,11 @@ impl World {
         let client = &mut self.clients[number];
         let sequence = client.next_sequence;
         client.next_sequence += 1;
-        let packet = proto::DataPacket {
+        let payload = Bytes::from(packet(
+            client.sid.as_ref().unwrap_or(&"".into()),
             sequence,
-            value: Some(proto::data_packet::Value::User(proto::UserPacket {
-                payload: sequence.to_le_bytes().to_vec(),
-                ..proto::UserPacket::default()
-            })),
-            ..proto::DataPacket::default()
-        };
-        let payload = Bytes::from(packet.encode_to_vec());
+            sequence,
+        ));
         client.sent.push((sequence, payload.clone()));
         let sid = client.sid.clone();
         let association = client.association;
@@ -670,6 +676,12 @@ impl World {
             .filter(|(sequence, _)| *sequence > above.max(client.acknowledged))
             .map(|(_, payload)| payload.clone())
             .collect();
+        let acknowledged = client.acknowledged;
+        self.fact(&Fact::Resends {
+            client: number,
+            last_received: above,
+            acknowledged,
+        });
         for payload in again {
             self.transmit(number, association, payload);
         }

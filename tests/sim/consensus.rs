@@ -448,11 +448,8 @@ impl World {
             match read.reader {
                 Reader::Recovery => self.recovery_read(id, done),
                 Reader::Orphans(due) => self.orphans_read(id, due, done),
-                Reader::Resume {
-                    client,
-                    connection,
-                    connect,
-                } => self.resume_read(id, client, connection, connect, done),
+                Reader::SendData(client, began) => self.send_data_read(id, client, began, done),
+                Reader::Resume(pending) => self.advance_resume(id, pending),
             }
         }
     }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use flotilla_media::command::Command;
 use flotilla_model::id::{BootId, Epoch, NodeId, TrackSid};
 use flotilla_model::track::{Kind, Layer, Quality, Track, TrackCodec};
@@ -165,35 +166,31 @@ impl World {
                 peer.subscribed.remove(&track);
             }
             media::Command::SetSuspended { suspended } => peer.suspended = suspended,
-            media::Command::SendData {
-                channel: Channel::Reliable,
-                payload,
-                ..
-            } => {
-                let is_suspended = peer.suspended;
-                if self.may_send(id) && !is_suspended && !self.process(id).has_queued_data(key) {
-                    let association = Association {
-                        node: id,
-                        boot,
-                        key,
-                    };
-                    let message = Message::Data {
-                        association,
-                        payload,
-                    };
-                    let stream_id = association.stream_id();
-                    self.stream(
-                        Endpoint::Node(id),
-                        Endpoint::Client(client),
-                        stream_id,
-                        message,
-                    );
-                } else {
-                    self.process(id).queue_data(key, payload);
-                }
-            }
             _ => {}
         }
+    }
+
+    /// Sends a reliable message to a session's client, or queues it while the node may not send.
+    pub fn send_message(&mut self, id: u64, key: u64, payload: Bytes) {
+        let may_send = self.may_send(id);
+        let process = self.process(id);
+        let Some(peer) = process.engine.peers.get(&key) else {
+            return;
+        };
+        if !may_send || peer.suspended || process.has_queued_data(key) {
+            return process.queue_data(key, payload);
+        }
+        let client = Endpoint::Client(peer.client);
+        let association = Association {
+            node: id,
+            boot: process.boot,
+            key,
+        };
+        let message = Message::Data {
+            association,
+            payload,
+        };
+        self.stream(Endpoint::Node(id), client, association.stream_id(), message);
     }
 
     /// Sends an ICE connectivity check to a session's client, and repeats it until the media

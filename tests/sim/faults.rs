@@ -501,9 +501,6 @@ impl World {
 
     /// Records whether a quorum of voters is available and whether it has a leader.
     pub fn note_quorum(&mut self) {
-        for node in self.net.nodes_with_cut_links() {
-            self.observer.cut(self.now, node);
-        }
         let is_lossy = self.net.conditions.loss >= 50;
         let leader = self
             .nodes
@@ -526,6 +523,10 @@ impl World {
             node.is_some_and(|node| node.runs() && node.disk.1 < ms(100))
         };
         let working: Vec<u64> = voters.iter().copied().filter(works).collect();
+        let is_isolated = |one: &&u64| {
+            voters.iter().filter(|other| reaches(one, other)).count() <= voters.len() / 2
+        };
+        let isolated: Vec<u64> = self.nodes.keys().filter(is_isolated).copied().collect();
         let can = working.iter().any(|one| {
             let reached = working.iter().filter(|other| reaches(one, other)).count();
             reached > voters.len() / 2
@@ -547,6 +548,7 @@ impl World {
         };
         let is_led = working.iter().any(leads);
         let leaderless = self.observer.leaderless(self.now, can && !is_led);
+        self.observer.isolated(self.now, &isolated);
         self.fact(&Fact::LeaderSample { leaderless });
     }
 

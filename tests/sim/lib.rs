@@ -6,6 +6,7 @@
 //! `docs/adr/test-harnesses.md` explains why.
 
 pub mod audience;
+pub mod backend;
 pub mod bug;
 pub mod claims;
 pub mod client;
@@ -24,6 +25,7 @@ pub mod plan;
 pub mod planted;
 pub mod raft;
 pub mod regions;
+pub mod resumes;
 pub mod rng;
 pub mod run;
 pub mod sacks;

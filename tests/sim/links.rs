@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 use flotilla_model::State;
 use flotilla_model::id::{BootId, NodeId};
-use flotilla_node::hub::rooms::Outgoing;
 use flotilla_node::mesh::{Body, Inbound};
-use flotilla_node::receipt::Receipt;
+use flotilla_rooms::link::Outgoing;
+use flotilla_rooms::receipt::Receipt;
 
 use crate::bug::Bug;
 use crate::message::Message;
@@ -118,10 +118,18 @@ impl World {
             .map(|node| node.0)
             .filter(|other| *other != id)
             .collect();
+        let now = self.now;
         let process = self.process(id);
         process.links.retain(|other, _| others.contains(other));
         for other in &others {
-            process.links.entry(*other).or_default();
+            // A link's silence counts from its creation, as in `flotilla_node::mesh`.
+            process
+                .links
+                .entry(*other)
+                .or_insert_with(|| crate::node::Link {
+                    last_response_at: now,
+                    ..Default::default()
+                });
         }
         self.listen_to(id, &others);
         self.process(id).liveness.honor_previous_grace();
@@ -130,7 +138,6 @@ impl World {
     /// Sends the messages that the node's local rooms have queued for other nodes, and schedules
     /// its sessions to run.
     pub fn rooms_changed(&mut self, id: u64) {
-        let skips = self.bug == Some(Bug::MovesNotReplayed);
         for outgoing in self.process(id).rooms.take_outgoing() {
             let Outgoing {
                 to,
@@ -141,8 +148,12 @@ impl World {
                 ..
             } = outgoing;
             if let Body::Data(data) = &body
-                && skips
                 && !data.only.is_empty()
+                && match self.bug {
+                    Some(Bug::ApiNotReplayed) => data.from.is_empty(),
+                    Some(Bug::HiddenNotReplayed) => data.is_anonymous,
+                    bug => bug == Some(Bug::MovesNotReplayed),
+                }
             {
                 continue;
             }
@@ -151,6 +162,11 @@ impl World {
                 receipt
                     .iter()
                     .for_each(|receipt| self.await_frame(id, to.0, receipt));
+            }
+        }
+        for fanout in Vec::from_iter(self.process(id).rooms.take_fanouts()) {
+            for to in fanout.to {
+                self.send_message(id, to.session, fanout.payload.clone());
             }
         }
         self.sessions_soon(id);

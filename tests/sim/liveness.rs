@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use flotilla_control::liveness::detector::{FailureDetector, RECHECK_DELAY, Step, View};
 use flotilla_control::liveness::fence::{Action, Guard, Recovery, recovery};
-use flotilla_control::liveness::table::{HealthFault, IndirectPing, is_idle};
+use flotilla_control::liveness::table::{HealthFault, IndirectPing};
 use flotilla_control::orphans::Orphan;
-use flotilla_control::pressure::CpuLimit;
 use flotilla_control::pressure::{Cause, OVERLOADED, Pressure};
 use flotilla_control::rebalance::Reason;
 use flotilla_model::State;
@@ -63,6 +62,7 @@ impl World {
         self.update_detours(id);
         self.links_tick(id);
         self.claims_tick(id);
+        self.resumes_tick(id);
         self.sessions_tick(id);
         self.duties(id);
     }
@@ -243,27 +243,16 @@ impl World {
         let now = self.instant();
         let here = self.now;
         let unhealthy = self.is_unhealthy(id);
-        let forgets = self.bug == Some(Bug::PingPauseIgnored);
         let process = self.process(id);
         let own = Endpoint::Node(id);
         let other = Endpoint::Node(from);
         match message {
-            Message::Ping {
-                boot,
-                to,
-                sent,
-                grace,
-            } => {
+            Message::Ping { boot, to, sent } => {
                 if to != process.boot {
                     self.datagram(own, other, Message::Refused { broke: true });
                     return;
                 }
                 process.liveness.record_ping(NodeId(from), boot, now);
-                let ping_pause = grace.and_then(|request| {
-                    let mut copy = forgets.then(|| process.liveness.clone());
-                    let table = copy.as_mut().unwrap_or(&mut process.liveness);
-                    table.grant_grace(NodeId(from), boot, request, now)
-                });
                 let boot = process.boot;
                 self.stream(
                     own,
@@ -273,7 +262,6 @@ impl World {
                         boot,
                         sent,
                         unhealthy,
-                        ping_pause,
                     },
                 );
             }
@@ -281,7 +269,6 @@ impl World {
                 boot,
                 sent,
                 unhealthy,
-                ping_pause,
             } => {
                 let is_open = matches!(process.ping_streams.get(&from), Some(PingStream::Open(to, _)) if *to == boot);
                 if is_open {
@@ -293,10 +280,6 @@ impl World {
                     let sent = self.base.instant(sent);
                     let liveness = &mut self.process(id).liveness;
                     liveness.record_reply(NodeId(from), boot, sent, health_fault, now);
-                    if let Some(length) = ping_pause {
-                        liveness.begin_grace(NodeId(from), sent, length);
-                        self.observer.coverage.ping_pauses += 1;
-                    }
                 }
             }
             Message::ConnectProbe => {
@@ -340,7 +323,6 @@ impl World {
                 failure_timeout,
                 within,
             } => {
-                process.liveness.end_grace(NodeId(node));
                 process.incoming_probes.push(IncomingProbe {
                     from,
                     id: number,
@@ -373,38 +355,16 @@ impl World {
     fn send_pings(&mut self, id: u64) {
         let now = self.instant();
         let here = self.now;
-        let state = self.node(id).replica.state();
-        let is_idle = is_idle(state);
-        // Every second node has a CPU limit.
-        let is_throttled =
-            id.is_multiple_of(2) && state.nodes.values().any(|node| node.state.is_lost());
         let process = self.process(id);
-        process.liveness.set_idle(is_idle);
-        process.liveness.cpu_limit = if is_throttled {
-            CpuLimit::Takeover
-        } else {
-            CpuLimit::Below
-        };
-        let grace = process.liveness.wants_grace(FAILURE_TIMEOUT / 5, now);
         let boot = process.boot;
         let mut sends = Vec::new();
         for (other, stream) in &mut process.ping_streams {
             match stream {
                 PingStream::Open(to, next) if *next <= here => {
                     *next = here + PING;
-                    if !process.liveness.use_grace(NodeId(*other), now) {
-                        let to = *to;
-                        let sent = here;
-                        sends.push((
-                            *other,
-                            Some(Message::Ping {
-                                boot,
-                                to,
-                                sent,
-                                grace,
-                            }),
-                        ));
-                    }
+                    let to = *to;
+                    let sent = here;
+                    sends.push((*other, Some(Message::Ping { boot, to, sent })));
                 }
                 PingStream::Open(..) => {}
                 PingStream::Probing(pause, next, sent) => match *sent {
@@ -484,8 +444,12 @@ impl World {
             }
             Action::RedirectClients => {
                 let rooms = &mut self.process(id).rooms;
-                rooms.broadcast(|| InboxMessage::LeaseExpired);
-                rooms.broadcast(|| InboxMessage::Drain);
+                rooms
+                    .inboxes()
+                    .for_each(|inbox| inbox.deliver(InboxMessage::LeaseExpired));
+                rooms
+                    .inboxes()
+                    .for_each(|inbox| inbox.deliver(InboxMessage::Drain));
                 self.rooms_changed(id);
                 self.observer.coverage.fence_drains += 1;
             }
@@ -502,7 +466,10 @@ impl World {
     fn lease_expired(&mut self, id: u64) {
         let process = self.process(id);
         process.holds = false;
-        process.rooms.broadcast(|| InboxMessage::LeaseExpired);
+        process
+            .rooms
+            .inboxes()
+            .for_each(|inbox| inbox.deliver(InboxMessage::LeaseExpired));
         self.rooms_changed(id);
         self.observer.coverage.lease_expiries += 1;
     }
@@ -580,7 +547,11 @@ impl World {
         if self.view(id, |view, _, guard| guard.finish_recovery(view)) {
             let process = self.process(id);
             process.holds = true;
-            process.rooms.broadcast(|| InboxMessage::LeaseRenewed);
+            process.rooms.handle_lease_renewed();
+            process
+                .rooms
+                .inboxes()
+                .for_each(|inbox| inbox.deliver(InboxMessage::LeaseRenewed));
             let boot = process.boot;
             self.rooms_changed(id);
             self.fact(&Fact::LeaseHeld { node: id, boot });

@@ -24,8 +24,6 @@ pub enum Message {
         to: BootId,
         /// Time at which the ping was sent, echoed in the `Pong`.
         sent: Time,
-        /// Why the sender asks to pause its pings, if it does.
-        grace: Option<flotilla_control::liveness::table::GraceRequest>,
     },
     /// The response to a ping.
     Pong {
@@ -35,8 +33,6 @@ pub enum Message {
         sent: Time,
         /// Whether the sender is unhealthy.
         unhealthy: bool,
-        /// Time for which the pinging node may pause its pings without being suspected of failure.
-        ping_pause: Option<Duration>,
     },
     /// A TCP connection attempt that tests whether a process listens on the node's port.
     ConnectProbe,

@@ -132,17 +132,6 @@ impl Net {
         self.is_cut(from, to) || self.cut.get(&(to, from)).is_some_and(unanswered)
     }
 
-    /// Returns both ends of each cut link between nodes.
-    pub fn nodes_with_cut_links(&self) -> impl Iterator<Item = u64> {
-        self.cut
-            .keys()
-            .filter_map(|link| match *link {
-                (Endpoint::Node(from), Endpoint::Node(to)) => Some([from, to]),
-                _ => None,
-            })
-            .flatten()
-    }
-
     /// Returns true if no link is cut.
     #[must_use]
     pub fn is_whole(&self) -> bool {

@@ -18,13 +18,12 @@ use flotilla_model::State;
 use flotilla_model::cluster::{Node as Record, NodeState};
 use flotilla_model::command::{Command, Origin, Rejection, Reply};
 use flotilla_model::id::{BootId, NodeId, RequestId};
-use flotilla_node::hub::rooms::Rooms;
+use flotilla_node::hub::Rooms;
 use flotilla_node::mesh::{Body, FORMATS, proto};
-use flotilla_node::receipt::Delivery;
 use flotilla_node::takeover::store::Store;
 use flotilla_raft::Change;
+use flotilla_rooms::receipt::Delivery;
 use flotilla_signal::config::SessionConfig;
-use flotilla_signal::connect::Connect;
 use flotilla_signal::token::Keys;
 
 use crate::bug::Bug;
@@ -34,6 +33,7 @@ use crate::engine::Engine;
 use crate::net::Endpoint;
 use crate::observer::Fact;
 use crate::raft::{Members, Replica};
+use crate::resumes::PendingResume;
 use crate::sessions::Task;
 use crate::time::{Time, WallClock, ms};
 use crate::world::{SimEvent, World};
@@ -125,15 +125,10 @@ pub enum Reader {
     Recovery,
     /// The removal of participants that have had no session for the whole resume timeout.
     Orphans(Vec<flotilla_control::orphans::Orphan>),
+    /// The `SendData` call that a client's backend began at this time.
+    SendData(usize, Time),
     /// A client's resume, when this node's replica does not contain the participant.
-    Resume {
-        /// Index of the client in `World::clients`.
-        client: usize,
-        /// Signal connection id.
-        connection: u64,
-        /// Token claims and join parameters.
-        connect: Box<Connect>,
-    },
+    Resume(Box<PendingResume>),
 }
 
 /// A linearizable read in flight.
@@ -324,6 +319,8 @@ pub struct Process {
     pub claiming: BTreeMap<u64, (u64, Claimant<proto::ClaimReply>)>,
     /// Takeover claims from other nodes. Each waits until the claimed local session has stopped.
     pub incoming_claims: Vec<ClaimCall>,
+    /// The resumes that wait.
+    pub resumes: Vec<PendingResume>,
     /// Outbound inter-node links, by remote node id.
     pub links: BTreeMap<u64, Link>,
     /// Inbound inter-node links, by remote node id.
@@ -439,6 +436,7 @@ impl Process {
             packet_detours: BTreeMap::new(),
             claiming: BTreeMap::new(),
             incoming_claims: Vec::new(),
+            resumes: Vec::new(),
             links: BTreeMap::new(),
             senders: BTreeMap::new(),
             pending: BTreeMap::new(),

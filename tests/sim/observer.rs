@@ -158,6 +158,12 @@ pub enum Fact<'a> {
         sid: &'a ParticipantSid,
         sequence: u32,
     },
+    /// A client resends its messages after a resume, apart from those that the node has, or has acknowledged.
+    Resends {
+        client: usize,
+        last_received: u32,
+        acknowledged: u32,
+    },
     /// A node received a data message from another node.
     NodeReceivedData {
         node: u64,
@@ -190,8 +196,8 @@ pub struct Context {
     pub last_without_quorum: Time,
     /// The last time at which a voter or link was faulty.
     pub last_trouble: Time,
-    /// The last time at which a link of each node was cut, by node id.
-    pub last_cut: [Option<Time>; 16],
+    /// The last time at which each node was cut off from a majority, by node id.
+    pub last_isolated: [Option<Time>; 16],
 }
 
 impl Context {
@@ -227,6 +233,8 @@ pub struct Coverage {
     pub joins: u64,
     pub resumes: u64,
     pub resumed_here: u64,
+    /// Ticks in which a resume has waited for its home or for its node's lease.
+    pub resume_waits: u64,
     pub adoptions: u64,
     pub ice_restarts: u64,
     pub proxied: u64,
@@ -239,7 +247,6 @@ pub struct Coverage {
     pub elections: u64,
     pub snapshots: u64,
     pub lease_expiries: u64,
-    pub ping_pauses: u64,
     pub orphans_left: u64,
     pub rebalanced: u64,
     pub fence_drains: u64,
@@ -274,6 +281,7 @@ impl Coverage {
             joins,
             resumes,
             resumed_here,
+            resume_waits,
             adoptions,
             ice_restarts,
             proxied,
@@ -286,7 +294,6 @@ impl Coverage {
             elections,
             snapshots,
             lease_expiries,
-            ping_pauses,
             orphans_left,
             rebalanced,
             fence_drains,
@@ -306,6 +313,7 @@ impl Coverage {
             (&mut self.joins, joins),
             (&mut self.resumes, resumes),
             (&mut self.resumed_here, resumed_here),
+            (&mut self.resume_waits, resume_waits),
             (&mut self.adoptions, adoptions),
             (&mut self.ice_restarts, ice_restarts),
             (&mut self.proxied, proxied),
@@ -317,7 +325,6 @@ impl Coverage {
             (&mut self.elections, elections),
             (&mut self.snapshots, snapshots),
             (&mut self.lease_expiries, lease_expiries),
-            (&mut self.ping_pauses, ping_pauses),
             (&mut self.orphans_left, orphans_left),
             (&mut self.rebalanced, rebalanced),
             (&mut self.fence_drains, fence_drains),
@@ -410,9 +417,11 @@ impl Observer {
         now - self.led
     }
 
-    /// Records that a link between `node` and another node is currently cut.
-    pub const fn cut(&mut self, now: Time, node: u64) {
-        self.context.last_cut[node as usize] = Some(now);
+    /// Records the nodes that cut links keep from a majority of the voters.
+    pub fn isolated(&mut self, now: Time, nodes: &[u64]) {
+        for node in nodes {
+            self.context.last_isolated[*node as usize] = Some(now);
+        }
     }
 
     /// Adds an observed event to the coverage counts and checks it against all invariants.

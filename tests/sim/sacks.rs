@@ -1,4 +1,4 @@
-//! Drives the production `SackHold` and `Replicas`, as the media engine and `flotilla_node::session` do.
+//! Drives the production `SackHold`, and passes its messages and updates to the rooms as a shard does.
 //!
 //! Each message is one DATA chunk, whose TSN is its sequence number. A client never resends an acknowledged message.
 
@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use flotilla_control::takeover::replicas::{Action, Replicas, choose};
 use flotilla_media::peer::sctp::{Confirmation, ReceiveLog, SackHold, Streams, Unreplicated};
-use flotilla_media::peer::snapshot::{decode, encode};
-use flotilla_node::mesh::{Body, proto};
-use flotilla_node::receipt::{Pending, Receipt};
+use flotilla_media::peer::snapshot::decode;
+use flotilla_node::mesh::proto;
+use flotilla_rooms::receipt::{Pending, Receipt};
+use flotilla_rooms::{Copied, Peers};
 use flotilla_signal::data::inspect;
-use flotilla_signal::media::{Channel, Event};
-use flotilla_signal::session::Input;
+use flotilla_signal::media::{Channel, Target};
 
 use crate::bug::Bug;
 use crate::observer::Fact;
@@ -29,22 +28,7 @@ pub struct Sacks {
     pub claimed: Vec<ReceiveLog>,
     tag: u32,
     hold: SackHold,
-    replicas: Replicas,
-    /// The guards of the messages that the session may not have handled yet.
-    unhandled: Vec<Unreplicated>,
     stored: Arc<AtomicU64>,
-}
-
-impl Sacks {
-    /// Returns the guards for a message that the session forwards now.
-    #[must_use]
-    pub fn pending(&self) -> Pending {
-        let guards = self.unhandled.clone();
-        Pending {
-            receipt: Some(Receipt::new(move || drop(guards))),
-            share: None,
-        }
-    }
 }
 
 /// Returns an SCTP packet with one chunk, of the given type and flags.
@@ -69,30 +53,44 @@ impl World {
         let sacks = &mut task.sacks;
         sacks.tag = task.session.movable()?.presence.rejoins.into();
         let log = ReceiveLog::merge(sacks.tag, sacks.claimed.drain(..));
-        for (_, payload, guard) in sacks
-            .hold
-            .restore(now, log.unwrap_or(ReceiveLog::new(sacks.tag, 0, None)))
-        {
-            sacks.unhandled.extend(guard);
-            task.backlog.push_back(Input::Media(Event::Data {
-                channel: Channel::Reliable,
-                payload,
-            }));
+        let log = log.unwrap_or(ReceiveLog::new(sacks.tag, 0, None));
+        for (_, payload, guard) in sacks.hold.restore(now, log) {
+            self.route_packet(id, key, payload, guard);
         }
-        self.sessions_soon(id);
         Some(())
     }
 
-    /// Logs a client's message, and holds its SACK.
-    pub fn log_message(&mut self, id: u64, key: u64, payload: &[u8]) -> Option<()> {
+    fn route_packet(
+        &mut self,
+        id: u64,
+        key: u64,
+        payload: Bytes,
+        guard: Option<Unreplicated>,
+    ) -> Option<()> {
         let now = self.instant();
-        let tsn = sequence_of(payload);
+        let process = self.process(id);
+        let source = process.sessions.get(&key)?.source(key);
+        let pending = Pending {
+            receipt: Some(Receipt::new(move || drop(guard))),
+            share: None,
+        };
+        process
+            .rooms
+            .handle_packet(now, &source, (Channel::Reliable, payload), pending);
+        self.rooms_changed(id);
+        Some(())
+    }
+
+    /// Logs and routes a client's message, and holds its SACK.
+    pub fn log_message(&mut self, id: u64, key: u64, payload: Bytes) -> Option<()> {
+        let now = self.instant();
+        let tsn = sequence_of(&payload);
         let sacks = &mut self.process(id).sessions.get_mut(&key)?.sacks;
         sacks.hold.note_received(
-            &packet(sacks.tag, [0, 3], [tsn, 0, 53], payload),
+            &packet(sacks.tag, [0, 3], [tsn, 0, 53], &payload),
             Streams::default(),
         );
-        sacks.unhandled.extend(sacks.hold.register(now));
+        let guard = sacks.hold.register(now);
         let passed = sacks.hold.pass(
             now,
             packet(sacks.tag, [3, 0], [tsn, 0, 0], &[]),
@@ -101,19 +99,14 @@ impl World {
         if passed.is_some() || self.bug == Some(Bug::EarlySack) {
             self.acknowledge(id, key, tsn);
         }
-        Some(())
+        self.route_packet(id, key, payload, guard)
     }
 
     /// Sends the confirmed SACKs of a running session, and its next update.
     pub fn sacks_tick(&mut self, id: u64, key: u64) -> Option<()> {
         let now = self.instant();
-        let task = self
-            .process(id)
-            .sessions
-            .get_mut(&key)
-            .filter(|task| task.backlog.is_empty())?;
+        let task = self.process(id).sessions.get_mut(&key)?;
         let sacks = &mut task.sacks;
-        sacks.unhandled.clear();
         sacks.hold.confirm(
             now,
             Confirmation::Stored(sacks.stored.load(Ordering::Relaxed)),
@@ -132,39 +125,27 @@ impl World {
         let time = self.now;
         let process = self.process(id);
         let task = process.sessions.get_mut(&key)?;
-        let me = state
-            .rooms
-            .get(&task.room)?
-            .participants
-            .with_sid(&task.sid)
-            .filter(|me| me.home.0 == id)?;
-        let chosen = choose(&state, me, |node| {
-            process
-                .links
-                .get(&node.0)
-                .is_some_and(|link| link.has_failed(time))
-        });
-        let sacks = &mut task.sacks;
-        let action =
-            sacks
-                .replicas
-                .handle_update(now, chosen, update.is_complete, process.lease.holds(now));
-        let Action::Copy(nodes) = action else {
-            return (action == Action::RequestAll)
-                .then(|| sacks.hold.confirm(now, Confirmation::Incomplete));
+        let peers = Peers {
+            state: &state,
+            is_down: &|node| {
+                process
+                    .links
+                    .get(&node.0)
+                    .is_some_and(|link| link.has_failed(time))
+            },
+            has_lease: process.lease.holds(now),
         };
-        let stored = Arc::clone(&sacks.stored);
-        let receipt = Receipt::new(move || _ = stored.fetch_max(update.number, Ordering::Relaxed));
-        for node in nodes {
-            let copy = proto::LogCopy {
-                sid: me.sid.0.clone(),
-                epoch: me.epoch.0,
-                log: encode(&update.log).into(),
-                ..Default::default()
-            };
-            self.send_frame(id, node.0, None, Body::LogCopy(copy));
-            self.await_frame(id, node.0, &receipt);
+        let stored = Arc::clone(&task.sacks.stored);
+        let receipt =
+            || Receipt::new(move || _ = stored.fetch_max(update.number, Ordering::Relaxed));
+        let source = (&task.source(key), Target::Publisher);
+        if let Copied::Confirmed(answer) = process
+            .rooms
+            .copy_log(now, source, &update, &peers, receipt)
+        {
+            task.sacks.hold.confirm(now, answer);
         }
+        self.rooms_changed(id);
         Some(())
     }
 
@@ -174,7 +155,7 @@ impl World {
             let data = &proto::Data {
                 from: copy.sid.clone(),
                 only: copy.sid.clone(),
-                sequence: sequence_of(&payload),
+                payload,
                 ..Default::default()
             };
             self.fact(&Fact::NodeReceivedData {

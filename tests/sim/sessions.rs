@@ -6,16 +6,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_model::command::Reply;
-use flotilla_model::event::Event;
-use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RequestId, RoomName};
+use flotilla_model::event::{Event, RoomEvent};
+use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RequestId, RoomName};
 use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_node::inbox::{Inbox, InboxReceiver, Message as InboxMessage};
 use flotilla_node::mesh::{Body, proto as mesh};
+use flotilla_rooms::{Route, Source, Update};
 use flotilla_signal::connect::Connect;
 use flotilla_signal::media;
 use flotilla_signal::proto::{SignalResponse, signal_response};
 use flotilla_signal::session::{
-    Adopting, Claimed, Close, CommitError, Input, Joining, Output, Resuming, Session, may_adopt,
+    Adopting, Claimed, Close, CommitError, Input, Joining, Output, Resuming, Session,
     resume_refusal,
 };
 use tokio::sync::oneshot;
@@ -23,7 +24,7 @@ use tokio::sync::oneshot;
 use crate::bug::Bug;
 use crate::message::{Association, Message};
 use crate::net::Endpoint;
-use crate::node::{Failure, Process, Reader, Waiter};
+use crate::node::{Failure, Process, Waiter};
 use crate::observer::Fact;
 use crate::sacks::Sacks;
 use crate::time::{Time, secs};
@@ -55,6 +56,7 @@ pub struct Task {
     pub backlog: VecDeque<Input<'static>>,
     /// The client's receive log, and the SACKs that wait.
     pub sacks: Sacks,
+    inbox: Inbox,
     receiver: InboxReceiver,
     outcomes: VecDeque<(RequestId, Result<Reply, CommitError>)>,
     /// The signal connection that waits for the join to commit.
@@ -64,6 +66,18 @@ pub struct Task {
     lingering: Option<(u64, Time)>,
     queued_data: VecDeque<Bytes>,
     reported_serving: bool,
+}
+
+impl Task {
+    /// Names the session's client to the rooms.
+    #[must_use]
+    pub fn source(&self, key: u64) -> Source {
+        Source {
+            room: self.room.clone(),
+            sid: self.sid.clone(),
+            session: key,
+        }
+    }
 }
 
 impl Process {
@@ -124,10 +138,7 @@ impl World {
                 if association.boot == process.boot && is_known {
                     // Mark the media connection as established, because data has arrived on it.
                     self.engine_reached(id, association.key);
-                    self.log_message(id, association.key, &payload);
-                    let channel = media::Channel::Reliable;
-                    let event = media::Event::Data { channel, payload };
-                    self.input(id, association.key, Input::Media(event));
+                    self.log_message(id, association.key, payload);
                 }
             }
             Message::Packet {
@@ -182,61 +193,40 @@ impl World {
     }
 
     /// Handles a WebSocket upgrade request as `api/rtc` does.
-    fn admit(&mut self, id: u64, client: usize, connection: u64, connect: Box<Connect>) {
-        let Some(reconnect) = connect.parameters.reconnect.clone() else {
-            self.join(id, client, connection, connect);
-            return;
-        };
-        if self.bug == Some(Bug::ResumeMakesNewSession) && self.rng.per_mille(200) {
-            let mut connect = connect;
+    fn admit(&mut self, id: u64, client: usize, connection: u64, mut connect: Box<Connect>) {
+        if connect.parameters.reconnect.is_some()
+            && self.bug == Some(Bug::ResumeMakesNewSession)
+            && self.rng.per_mille(200)
+        {
             connect.parameters.reconnect = None;
+        }
+        if connect.parameters.reconnect.is_some() {
+            self.begin_resume(id, client, connection, connect);
+        } else {
             self.join(id, client, connection, connect);
-            return;
-        }
-        if self.resume_here(id, client, connection, &connect) {
-            return;
-        }
-        let state = Arc::clone(self.node(id).replica.state());
-        match find_in(&state, &connect) {
-            Some(participant) => self.adopt(id, client, connection, *connect, participant),
-            None => {
-                let _ = reconnect;
-                let reader = Reader::Resume {
-                    client,
-                    connection,
-                    connect,
-                };
-                self.read(id, reader, Some(secs(3)));
-            }
         }
     }
 
-    fn resume_here(&mut self, id: u64, client: usize, connection: u64, connect: &Connect) -> bool {
-        let room = room_of(connect);
-        let identity = Identity(connect.claims.identity().to_owned());
-        let reconnect = connect.parameters.reconnect.as_ref();
-        let sid = reconnect.and_then(|reconnect| reconnect.sid.clone());
+    /// Gives a resuming client's connection to its local session.
+    pub fn resume_here(&mut self, id: u64, client: usize, connection: u64, connect: &Connect) {
         let process = self.process(id);
-        if process.rooms.find(&room, &identity, sid.as_ref()).is_none() {
-            return false;
-        }
-        let sessions = process.sessions.iter();
-        let mut found =
-            sessions.filter(|(_, task)| task.client == client && Some(&task.sid) == sid.as_ref());
-        let Some(key) = found.next().map(|(key, _)| *key) else {
-            return false;
+        let is_resumable = |task: &Task| {
+            connect
+                .parameters
+                .reconnect
+                .as_ref()
+                .is_some_and(|reconnect| {
+                    task.client == client
+                        && reconnect.sid.as_ref() == Some(&task.sid)
+                        && task.session.is_resumable_by(&connect.claims, reconnect)
+                })
         };
-        let Some(task) = process.sessions.get_mut(&key) else {
-            return false;
+        let mut sessions = process.sessions.iter_mut();
+        let Some((&key, task)) = sessions.find(|(_, task)| is_resumable(task)) else {
+            return self.refuse_resume(id, client, connection);
         };
-        let may_have = reconnect
-            .is_some_and(|reconnect| task.session.is_resumable_by(&connect.claims, reconnect));
-        if !may_have {
-            self.opened(id, client, connection);
-            self.respond(id, client, connection, Box::new(resume_refusal()));
-            self.close_connection(id, client, connection);
-            return true;
-        }
+        task.session
+            .set_accepted(process.rooms.accepted(&task.room, &task.sid));
         let old = task.connection.replace(connection);
         task.lingering = None;
         if let Some(old) = old {
@@ -249,30 +239,14 @@ impl World {
             parameters: connect.parameters.clone(),
         };
         self.input(id, key, Input::Resume(Box::new(resuming)));
-        true
     }
 
-    /// Finishes a client's resume request once the linearizable read has completed. Takes over the
-    /// participant's session, or refuses the client.
-    pub fn resume_read(
-        &mut self,
-        id: u64,
-        client: usize,
-        connection: u64,
-        connect: Box<Connect>,
-        done: bool,
-    ) {
-        let state = Arc::clone(self.node(id).replica.state());
-        let found = done.then(|| find_in(&state, &connect)).flatten();
-        match found {
-            Some(participant) => self.adopt(id, client, connection, *connect, participant),
-            None => {
-                self.observer.coverage.refused += 1;
-                self.opened(id, client, connection);
-                self.respond(id, client, connection, Box::new(resume_refusal()));
-                self.close_connection(id, client, connection);
-            }
-        }
+    /// Tells a resuming client to join again.
+    pub fn refuse_resume(&mut self, id: u64, client: usize, connection: u64) {
+        self.observer.coverage.refused += 1;
+        self.opened(id, client, connection);
+        self.respond(id, client, connection, Box::new(resume_refusal()));
+        self.close_connection(id, client, connection);
     }
 
     fn opened(&mut self, id: u64, client: usize, connection: u64) {
@@ -304,24 +278,29 @@ impl World {
             },
         );
         let (inbox, receiver) = Inbox::new();
-        process
-            .rooms
-            .register(session.room(), session.sid(), session.identity(), &inbox);
-        let key = self.add_task(id, session, client, receiver);
+        process.rooms.register(
+            now,
+            session.room(),
+            session.sid(),
+            session.identity(),
+            &inbox,
+        );
+        let key = self.add_task(id, session, client, (inbox, receiver));
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
             task.admission = Some(connection);
         }
         self.drain_outputs(id, key);
     }
 
-    fn adopt(
+    /// Takes a resuming client's session over. Returns false if the participant already has one here.
+    pub fn adopt(
         &mut self,
         id: u64,
         client: usize,
         connection: u64,
         connect: Connect,
         participant: Arc<Participant>,
-    ) {
+    ) -> bool {
         let now = self.instant();
         let wall = self.wall(id);
         let seed = self.rng.seed();
@@ -345,10 +324,9 @@ impl World {
             .rooms
             .register_adopting(now, &room, &sid, session.identity(), &inbox)
         {
-            self.close_connection(id, client, connection);
-            return;
+            return false;
         }
-        let key = self.add_task(id, session, client, receiver);
+        let key = self.add_task(id, session, client, (inbox, receiver));
         if let Some(task) = self.process(id).sessions.get_mut(&key) {
             task.connection = Some(connection);
             task.former = former;
@@ -356,6 +334,7 @@ impl World {
         self.observer.coverage.adoptions += 1;
         self.opened(id, client, connection);
         self.drain_outputs(id, key);
+        true
     }
 
     fn add_task(
@@ -363,7 +342,7 @@ impl World {
         id: u64,
         session: Session,
         client: usize,
-        receiver: InboxReceiver,
+        (inbox, receiver): (Inbox, InboxReceiver),
     ) -> u64 {
         let process = self.process(id);
         let key = process.next_key;
@@ -378,6 +357,7 @@ impl World {
             former: Default::default(),
             backlog: VecDeque::new(),
             sacks: Sacks::default(),
+            inbox,
             receiver,
             outcomes: VecDeque::new(),
             admission: None,
@@ -502,32 +482,19 @@ impl World {
             return;
         };
         match message {
-            InboxMessage::Event { change, index } => {
-                let Some(Event::Room {
-                    room,
-                    change: event,
-                    ..
-                }) = change.events.get(index)
-                else {
-                    return;
-                };
-                if keeps_on
-                    && matches!(event, flotilla_model::event::RoomEvent::ParticipantMoved { participant: p, .. } if p.sid == task.sid)
+            InboxMessage::Room(update) => {
+                if let Update::Event { change, index } = &update
+                    && let Some(Event::Room {
+                        change: RoomEvent::ParticipantMoved { participant, .. },
+                        ..
+                    }) = change.events.get(*index)
+                    && keeps_on
+                    && participant.sid == task.sid
                     && task.reported_serving
                 {
                     return;
                 }
-                let room = change.state.rooms.get(room);
-                let input = Input::Event {
-                    change: event,
-                    room,
-                };
-                task.session.handle(now, input);
-            }
-            InboxMessage::Data(data, _) => task.session.handle(now, Input::Data(data)),
-            InboxMessage::EarlyData(data) => task.session.handle(now, Input::EarlyData(data)),
-            InboxMessage::ReplaysPending(is_pending) => {
-                task.session.handle(now, Input::ReplaysPending(is_pending));
+                update.apply(now, &mut task.session);
             }
             InboxMessage::Release(epoch, gone) if task.session.yields_to(epoch) => {
                 task.release_tx = Some(gone);
@@ -538,11 +505,6 @@ impl World {
                     self.close_connection(id, client, connection);
                 }
                 self.end_session(id, key);
-            }
-            InboxMessage::Snapshot(state) => {
-                let room = state.rooms.get(&task.room).cloned();
-                let room = room.as_ref();
-                task.session.handle(now, Input::Snapshot { room });
             }
             InboxMessage::Drain => task.session.handle(now, Input::Drain),
             InboxMessage::LeaseExpired => task.session.handle(now, Input::LeaseExpired),
@@ -583,10 +545,20 @@ impl World {
                 Output::Claim { epoch, replaced } => self.claim(id, key, epoch, replaced),
                 Output::Read => unreachable!("simulated clients request no data blobs"),
                 Output::Media(command) => self.media_command(id, key, client, command),
-                Output::Data(data) => {
-                    let pending = task.sacks.pending();
+                Output::Data(command) => {
+                    let sid = task.sid.clone();
+                    let inbox = task.inbox.clone();
+                    let route = Route {
+                        shard: 0,
+                        session: key,
+                    };
                     let now = self.instant();
-                    self.process(id).rooms.distribute(now, &room, data, pending);
+                    self.process(id).rooms.handle_command(
+                        now,
+                        (&room, &sid),
+                        (&inbox, route),
+                        command,
+                    );
                     self.rooms_changed(id);
                 }
                 Output::Http { .. } => unreachable!("simulated clients have signal connections"),
@@ -661,6 +633,7 @@ impl World {
 
     fn end_session(&mut self, id: u64, key: u64) {
         self.offer_proxy(id, key);
+        let now = self.instant();
         let process = self.process(id);
         let Some(task) = process.sessions.get_mut(&key) else {
             return;
@@ -671,7 +644,7 @@ impl World {
         let release_tx = task.release_tx.take();
         let admission = task.admission.take();
         let lingering = task.lingering.take();
-        process.rooms.unregister(&room, &sid);
+        process.rooms.unregister(now, &room, &sid);
         process.engine.peers.remove(&key);
         process.sessions.remove(&key);
         let is_last = process.sessions.values().all(|task| task.room != room);
@@ -705,17 +678,37 @@ impl World {
         self.rooms_changed(id);
     }
 
-    /// Fires session timeouts, closes lingering connections and sends queued data.
+    /// Fires the timeouts of rooms and sessions, closes lingering connections and sends queued data.
     pub fn sessions_tick(&mut self, id: u64) {
+        let now = self.now;
+        let instant = self.instant();
+        let keys: Vec<u64> = self.process(id).sessions.keys().copied().collect();
+        for key in &keys {
+            self.sacks_tick(id, *key);
+            let task = self.process(id).sessions.get_mut(key);
+            for payload in task
+                .map(|task| std::mem::take(&mut task.queued_data))
+                .unwrap_or_default()
+            {
+                self.send_message(id, *key, payload);
+            }
+        }
         if self.is_stalled(id) {
             return;
         }
-        let now = self.now;
-        let instant = self.instant();
-        let sends = self.may_send(id);
-        let keys: Vec<u64> = self.process(id).sessions.keys().copied().collect();
+        if self
+            .process(id)
+            .rooms
+            .deadline()
+            .is_some_and(|at| at <= instant)
+        {
+            let wall = self.wall(id);
+            self.process(id)
+                .rooms
+                .handle_timeout(flotilla_rooms::Now { instant, wall });
+            self.rooms_changed(id);
+        }
         for key in keys {
-            self.sacks_tick(id, key);
             let Some(task) = self.process(id).sessions.get_mut(&key) else {
                 continue;
             };
@@ -725,24 +718,6 @@ impl World {
             {
                 task.lingering = None;
                 self.close_connection(id, client, connection);
-            }
-            let Some(task) = self.process(id).sessions.get_mut(&key) else {
-                continue;
-            };
-            if sends && !task.queued_data.is_empty() {
-                for payload in std::mem::take(&mut task.queued_data) {
-                    let channel = media::Channel::Reliable;
-                    self.media_command(
-                        id,
-                        key,
-                        client,
-                        media::Command::SendData {
-                            target: media::Target::Subscriber,
-                            channel,
-                            payload,
-                        },
-                    );
-                }
             }
             let Some(task) = self.process(id).sessions.get_mut(&key) else {
                 continue;
@@ -771,6 +746,7 @@ impl World {
             return;
         };
         let checkpoint = mesh::Checkpoint {
+            room: task.room.0.clone(),
             sid: task.sid.0.clone(),
             epoch: epoch.0,
             publisher: "keys".into(),
@@ -788,19 +764,4 @@ impl World {
             self.send_frame(id, standby.0, None, Body::Checkpoint(checkpoint.clone()));
         }
     }
-}
-
-fn room_of(connect: &Connect) -> RoomName {
-    let video = connect.claims.video.as_ref();
-    RoomName(video.map(|video| video.room.clone()).unwrap_or_default())
-}
-
-fn find_in(state: &flotilla_model::State, connect: &Connect) -> Option<Arc<Participant>> {
-    let name = room_of(connect);
-    let room = state.rooms.get(&name)?;
-    let participant = room
-        .participants
-        .get(&Identity(connect.claims.identity().to_owned()))?;
-    let reconnect = connect.parameters.reconnect.as_ref()?;
-    may_adopt(&connect.claims, reconnect, name.as_str(), participant).then(|| participant.clone())
 }

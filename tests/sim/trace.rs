@@ -16,8 +16,7 @@ pub fn line(now: Time, fact: &Fact<'_>) -> Option<String> {
         | Fact::LeaderSample { .. }
         | Fact::Read { .. } => return None,
         Fact::NodeReceivedData { node, from, data } => {
-            let sender = &data.from;
-            let sequence = data.sequence;
+            let (sender, sequence, _) = crate::backend::label_of(&data.payload)?;
             let of = data.revision;
             let only = &data.only;
             format!(

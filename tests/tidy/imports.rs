@@ -18,9 +18,10 @@ const NODE: &[&str] = &[
     "executor",
     "audience",
     "regions",
-    "hub",
     "stats",
     "shard",
+    "hub",
+    "fanouts",
     "inbox",
     "data_dir",
     "backup",
@@ -28,7 +29,6 @@ const NODE: &[&str] = &[
     "telemetry",
     "peers",
     "budget",
-    "receipt",
     "proposal",
     "keyring",
     "secret",
@@ -44,7 +44,7 @@ const MEDIA: &str = "engine flow forward event stats command turn bwe send relay
     contain id discard test_epoch";
 
 /// The same for `src/signal`.
-const SIGNAL: &str = "agent api session whip roster connect wire room_config convert data psrpc fixture \
+const SIGNAL: &str = "agent api session whip roster connect wire room_config data convert psrpc fixture \
     config ice_servers token json resp seal id_source media quirks proto";
 
 #[test]

@@ -1,6 +1,5 @@
 //! Tests the failover checker on synthetic observations.
 
-use super::super::agents::{Event, TimedMessage};
 use super::*;
 
 fn steady(from: Ms, to: Ms, step: Ms) -> Vec<Ms> {
@@ -33,6 +32,7 @@ fn client(identity: &str, home: u64, others: &[&str]) -> Client {
         index: usize::from(identity == "b"),
         identity: identity.to_owned(),
         kind: Kind::Python,
+        role: Role::Speaker,
         home,
         publishers: None,
         seen,
@@ -46,6 +46,7 @@ fn window(scope: FaultScope) -> Window {
         end: 10_000.0,
         attempts: Vec::new(),
         listed: vec!["a".to_owned(), "b".to_owned()],
+        from_backend: Vec::new(),
     }
 }
 
@@ -243,4 +244,48 @@ fn checker_reports_media_that_stays_stalled_throughout_an_inter_node_link_outage
     let analysis = analyze(&window(scope), &clients);
     assert_eq!(analysis.counts.streams_stalled, 1);
     assert_eq!(analysis.counts.violated(), ["1 streams stalled"]);
+}
+
+#[test]
+fn planted_loss_repeat_and_swap_are_found_for_every_kind_of_sender_and_reader() {
+    type Plant = fn(&mut Vec<TimedMessage>);
+    let plants: [Plant; 3] = [
+        |messages| _ = messages.remove(100),
+        |messages| messages.insert(101, messages[100]),
+        |messages| messages.swap(100, 101),
+    ];
+    for role in [Role::Speaker, Role::Hidden, Role::Viewer] {
+        for from in ["a", "hidden", backend::NAME] {
+            for (index, plant) in plants.iter().enumerate() {
+                let mut hidden = client("hidden", 1, &["a", "b", backend::NAME]);
+                hidden.role = Role::Hidden;
+                let mut reader = client("b", 2, &["a", "hidden", backend::NAME]);
+                reader.role = role;
+                reader.seen.events.push(Event {
+                    at: 4100.0,
+                    name: "reconnecting".to_owned(),
+                    subject: None,
+                    text: None,
+                    sid: None,
+                });
+                plant(reader.seen.received.get_mut(from).expect("a sender"));
+                let mut window = window(FaultScope::Node(2));
+                window.from_backend.clone_from(&hidden.seen.sent);
+                let clients = [
+                    client("a", 1, &["b", "hidden", backend::NAME]),
+                    hidden,
+                    reader,
+                ];
+                let counts = analyze(&window, &clients).counts;
+                let mut expected = [0; 3];
+                expected[index] = usize::from(index != 1 || role != Role::Viewer || from == "a");
+                let found = [
+                    counts.messages_lost,
+                    counts.messages_duplicated,
+                    counts.messages_reordered,
+                ];
+                assert_eq!(found, expected, "from {from} to {role:?}");
+            }
+        }
+    }
 }

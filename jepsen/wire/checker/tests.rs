@@ -4,11 +4,22 @@ use super::super::packet::tests::{answer, client_hello, datagram, rtcp, rtp, stu
 use super::*;
 
 fn run(wire: Vec<Datagram>) -> Findings {
+    run_with(wire, &[])
+}
+
+fn cut_off(node: u64, from: f64) -> [CutOff; 1] {
+    [CutOff {
+        node,
+        during: from..=from + 10.0,
+    }]
+}
+
+fn run_with(wire: Vec<Datagram>, faults: &[CutOff]) -> Findings {
     let mut checker = WireChecker::new(|address| address.octets()[3] < 100);
     for datagram in &wire {
         checker.handle(datagram);
     }
-    checker.findings()
+    checker.findings().with_faults(faults)
 }
 
 /// Builds an ICE check from the client at `port`, the node's response, and optionally a
@@ -104,6 +115,29 @@ fn detects_srtp_index_reuse_just_after_a_sequence_number_rollover() {
     wire.extend(media(1, 5000, 7, 65_500..65_540));
     wire.push(datagram(2.0, 1, 5000, true, rtp(7, 65_535, &[9, 9, 9, 9])));
     assert_eq!(run(wire).index_reused, 1);
+}
+
+#[test]
+fn detects_a_dtls_nonce_that_protects_a_second_record() {
+    let record = |number: u8, nonce: u8, body: u8| {
+        let header = [23, 0xfe, 0xfd, 0, 1, 0, 0, 0, 0, 0, number, 0, 28];
+        [&header[..], &[nonce; 8], &[body; 20]].concat()
+    };
+    let change_cipher_spec = vec![20, 0xfe, 0xfd, 0, 0, 0, 0, 0, 0, 0, 9, 0, 1, 1];
+    // What a second home sends to another port, after the first has sent record 1 with nonce 7.
+    for (payload, reused) in [
+        (record(1, 8, 2), 0),
+        (record(1, 7, 1), 0),
+        (record(1, 7, 2), 1),
+        (record(2, 7, 1), 1),
+        ([change_cipher_spec, record(1, 7, 2)].concat(), 1),
+    ] {
+        let mut wire = connect(1, 5000, "a:x", Some(1));
+        wire.push(datagram(1.0, 1, 5000, true, record(1, 7, 1)));
+        wire.extend(connect(2, 5001, "b:y", None));
+        wire.push(datagram(2.0, 2, 5001, true, payload));
+        assert_eq!(run(wire).index_reused, reused);
+    }
 }
 
 #[test]
@@ -396,7 +430,7 @@ fn checker_does_not_count_ice_responses_proxied_by_the_previous_home_as_a_takeov
 fn standby_becomes_the_home_by_its_nomination_and_shares_the_keys() {
     let mut nomination = stun("xx:a", 9);
     nomination.splice(20..20, [0, 0x25, 0, 0]);
-    let found = run([
+    let wire = [
         connect(1, 5000, "a:xx", Some(1)),
         media(1, 5000, 7, 0..100),
         vec![datagram(1.0, 2, 6000, true, nomination)],
@@ -407,7 +441,9 @@ fn standby_becomes_the_home_by_its_nomination_and_shares_the_keys() {
         connect(2, 6001, "b:yy", None),
         media(1, 5000, 7, 201..202),
     ]
-    .concat());
+    .concat();
+    assert_eq!(run(wire.clone()).older_after_newer, 3, "it was not cut off");
+    let found = run_with(wire, &cut_off(1, 0.0));
     assert_eq!(
         (found.moves, found.index_reused, found.older_after_newer),
         (1, 2, 2)
@@ -416,7 +452,7 @@ fn standby_becomes_the_home_by_its_nomination_and_shares_the_keys() {
 
 #[test]
 fn home_of_a_forwarded_client_may_send_after_a_resume_until_the_client_is_silent() {
-    let stale = |signalling, at| {
+    let stale = |signalling, at, faults: [CutOff; 1]| {
         let syn = Datagram {
             is_syn: true,
             ..datagram(0.0, signalling, 4000, false, Vec::new())
@@ -429,9 +465,19 @@ fn home_of_a_forwarded_client_may_send_after_a_resume_until_the_client_is_silent
             media(2, 5001, 8, 0..10),
             vec![datagram(at, 1, 5000, true, rtp(7, 100, &[0; 4]))],
         ];
-        run(wire.concat()).older_after_newer
+        run_with(wire.concat(), &faults).older_after_newer
     };
-    assert_eq!(stale(3, 1.0), 0);
-    assert_eq!(stale(3, 4.0), 1);
-    assert_eq!(stale(1, 1.0), 1, "a direct client has closed its WebSocket");
+    assert_eq!(stale(3, 1.0, cut_off(1, 0.0)), 0);
+    assert_eq!(stale(3, 4.0, cut_off(1, 0.0)), 1);
+    assert_eq!(
+        stale(3, 1.0, cut_off(2, 0.0)),
+        1,
+        "another node was cut off"
+    );
+    assert_eq!(stale(3, 1.0, cut_off(1, -10.0)), 1, "its cut had healed");
+    assert_eq!(
+        stale(1, 1.0, cut_off(1, 0.0)),
+        1,
+        "a direct client has closed its WebSocket"
+    );
 }

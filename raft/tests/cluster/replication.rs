@@ -158,6 +158,7 @@ async fn join_room(cluster: &Cluster, identity: &str) {
         identity: identity.into(),
         owner: None,
         audience_after: None,
+        is_spread: None,
         name: String::new(),
         metadata: String::new(),
         attributes: BTreeMap::new(),

@@ -94,7 +94,7 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
         ClusterCommand::Recover(args) => recovery::recover(&args),
         ClusterCommand::Init(args) => {
             let config = args.load(&[])?;
-            telemetry::start_logging("warn", false)?;
+            telemetry::logs::start_logging("warn", false)?;
             let id = runtime()?.block_on(flotilla_node::run::bootstrap_cluster(&config))?;
             print(&format!(
                 "Cluster `{}` ({id}) is bootstrapped in {}.\nStart this node with `flotilla start`, then let the others join it.\n",
@@ -105,7 +105,7 @@ pub(super) fn run(command: ClusterCommand) -> anyhow::Result<()> {
         }
         ClusterCommand::Join(args) => {
             let config = args.config.load(&[])?;
-            telemetry::start_logging("warn", false)?;
+            telemetry::logs::start_logging("warn", false)?;
             let seeds = if args.peer.is_empty() {
                 config.seeds.clone()
             } else {

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv6Addr, TcpListener};
 
-use flotilla_config::{HOME_VARIABLE, Persistence};
+use flotilla_config::{HOME_VARIABLE, Persistence, Value};
 
 use super::{ConfigArgs, print, setting};
 use crate::demo::is_udp_free;
@@ -27,7 +27,13 @@ pub(super) fn run(args: &ConfigArgs) -> anyhow::Result<()> {
             .then_some("::1");
         defaults.push((
             "bind_addresses",
-            ["127.0.0.1"].into_iter().chain(ipv6).collect(),
+            Value::List(
+                ["127.0.0.1"]
+                    .into_iter()
+                    .chain(ipv6)
+                    .map(Value::from)
+                    .collect(),
+            ),
         ));
         defaults.push(setting("rtc.bind_address", "0.0.0.0"));
         defaults.push(setting("demo.enabled", true));
@@ -49,8 +55,8 @@ pub(super) fn run(args: &ConfigArgs) -> anyhow::Result<()> {
     };
     let config = load()?;
     super::require_keys(&config)?;
-    telemetry::start_logging(&config.log_level, config.log_json)?;
-    telemetry::warn_of_ignored_keys(&config);
+    telemetry::logs::start_logging(&config.log_level, config.log_json)?;
+    telemetry::logs::warn_of_ignored_keys(&config);
     let key = &config.keys[0];
     let secret = if key.secret == DEV_SECRET {
         DEV_SECRET

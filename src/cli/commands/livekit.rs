@@ -9,11 +9,10 @@ use std::path::Path;
 
 use clap::CommandFactory as _;
 use flotilla_config::strict::Ignored;
-use flotilla_config::{BusConfig, Config, HOME_VARIABLE, ICE_TCP_PORT, Secret, keys};
+use flotilla_config::{BusConfig, Config, HOME_VARIABLE, ICE_TCP_PORT, Secret, Value, keys};
 use flotilla_node::data_dir::DataDir;
 use flotilla_node::run::BootstrapMode;
 use flotilla_node::telemetry;
-use serde_norway::Value;
 
 use super::{Cli, ConfigArgs, print, setting};
 use crate::demo::is_tcp_free;
@@ -217,7 +216,7 @@ pub(super) fn private_ports(config: &Config) -> std::io::Result<Vec<(&'static st
 
 /// Replaces a single node's settings that would stop it, although LiveKit starts with them.
 pub(super) fn ignore_unusable(config: &mut Config) {
-    if let Err(error) = telemetry::env_filter(&config.log_level) {
+    if let Err(error) = telemetry::logs::env_filter(&config.log_level) {
         let is_quiet = ["fatal", "panic", "dpanic"].contains(&&*config.log_level);
         config.log_level = if is_quiet { "error" } else { "info" }.to_owned();
         config
@@ -263,8 +262,11 @@ pub(super) fn check(args: &ConfigArgs) -> anyhow::Result<()> {
     if !config.development {
         super::require_keys(&config)?;
     }
-    telemetry::start_logging("warn", false)?;
+    telemetry::logs::start_logging("warn", false)?;
     super::runtime()?.block_on(flotilla_node::run::check(&config))?;
+    for setting in &config.settings {
+        print(&format!("{setting}\n"));
+    }
     for key in &config.ignored {
         print(&format!("no effect: {}: {}\n", key.path, key.because));
     }
@@ -326,7 +328,7 @@ pub(super) fn ports(config: &Config) {
 }
 
 /// Parses the `KEY=VALUE` argument of `--set`. Commas separate list items.
-pub(super) fn parse_setting(text: &str) -> Result<(String, serde_norway::Value), &'static str> {
+pub(super) fn parse_setting(text: &str) -> Result<(String, Value), &'static str> {
     let (path, value) = text.split_once('=').ok_or("KEY=VALUE is expected")?;
     let shape = keys::all()
         .find(|key| key.path == path)

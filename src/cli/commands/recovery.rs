@@ -82,7 +82,7 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     let args = &args.backup;
     let config = args.config.load(&[])?;
     let path = args.file.display();
-    telemetry::start_logging("warn", false)?;
+    telemetry::logs::start_logging("warn", false)?;
     let bytes = fs::read(&args.file).with_context(|| format!("cannot read {path}"))?;
     let backup = Backup::decode(&bytes).with_context(|| format!("cannot restore {path}"))?;
     let restored = runtime()?.block_on(flotilla_node::run::restore(
@@ -117,7 +117,7 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
 
 pub(super) fn recover(args: &ConfigArgs) -> anyhow::Result<()> {
     let config = args.load(&[])?;
-    telemetry::start_logging("warn", false)?;
+    telemetry::logs::start_logging("warn", false)?;
     let recovered = runtime()?.block_on(flotilla_node::run::recover(&config))?;
     let lost = format!(
         "Lost: any change that had not reached this node. Its last change is {} old.\n\

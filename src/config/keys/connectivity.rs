@@ -223,7 +223,7 @@ pub(super) const KEYS: &[Key] = &[
     list(node(
         "turn.proxy_protocol_trusted_cidrs",
         "list of addresses and networks",
-        "[]",
+        "loopback addresses",
         "As `proxy_protocol_trusted_cidrs`, for TURN's TCP ports only.",
     )),
 ];

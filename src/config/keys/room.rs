@@ -42,8 +42,8 @@ pub(super) const KEYS: &[Key] = &[
     node(
         "room.audience_deliveries_per_second",
         "number",
-        "10000",
-        "A large room's chat budget, in delivered packets per second and media thread. Viewers miss the broadcasts above it. See audience.md. 0: no limit.",
+        "16000",
+        "A large room's chat budget, in delivered packets per second and media thread. Above it, reliable messages wait. See audience.md. 0: no limit.",
     ),
     node(
         "room.enable_full_room_in_webhooks",

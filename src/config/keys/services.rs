@@ -115,7 +115,7 @@ pub(super) const KEYS: &[Key] = &[
         "recording.min_free_mb",
         "number",
         "a tenth of the disk, from 134 to 2147",
-        "The megabytes that recordings leave free on the disk of `directory`.",
+        "The megabytes that recordings leave free on the disk of `directory`. On that of the data directory, it can only raise the default.",
     ),
     node(
         "recording.max_file_mb",
@@ -138,8 +138,8 @@ pub(super) const KEYS: &[Key] = &[
     node(
         "recording.store_timeout",
         "duration",
-        "30m",
-        "How long a node repeats a request to an object store that is down, before the egress fails.",
+        "24h",
+        "How long after a recording's end a node waits for an object store that is down, before the egress fails.",
     ),
     node(
         "recording.storage.use_cloud_role",

@@ -75,8 +75,8 @@ pub struct Reports {
     ended: [BTreeSet<NodeSession>; 2],
     /// The sums over `received`, as of the last tick or report.
     others: Totals,
-    /// The packets that reached the audience in this interval.
-    admitted: Packets,
+    /// The lossy packets that reached the audience in this interval.
+    admitted: u32,
     /// The deliveries that one broadcast packet costs the busiest shard, as of the last tick.
     fan_out: u32,
     /// Whether the count has changed since [`Self::take_changed`], even if it has changed back.
@@ -139,7 +139,7 @@ impl Reports {
             reserved: BTreeMap::new(),
             ended: Default::default(),
             others: Totals::default(),
-            admitted: [0; 2],
+            admitted: 0,
             fan_out: 0,
             has_changed: false,
             draws: 0,
@@ -354,7 +354,7 @@ impl Reports {
     /// Ends an interval. Returns the report to send to [`recipients`], if one is due.
     pub fn tick(&mut self, now: Instant, state: &State, room: &Room) -> Option<Report> {
         self.retain(now, state, room);
-        self.admitted = [0; 2];
+        self.admitted = 0;
         let viewers = self.by_node().flat_map(|(_, shards)| shards).max();
         let logged = room.homes.values().max();
         let nodes = room.audience_nodes().len() as u32;
@@ -400,23 +400,52 @@ impl Reports {
         (deliveries_per_second / self.fan_out.max(1)).max(PACKETS_PER_SECOND_MIN)
     }
 
-    /// Counts a broadcast of `packets` from a client outside the stage, and returns whether it reaches the
-    /// audience. All nodes together admit about `per_second` packets, in proportion to their rates. Lossy
-    /// packets get what reliable ones leave.
-    pub fn admit_broadcast(&mut self, packets: u32, is_lossy: bool, per_second: u32) -> bool {
-        let class = usize::from(is_lossy);
-        self.own.broadcasts[class] = self.own.broadcasts[class].saturating_add(packets);
+    /// Returns the packets of a class that this node and all nodes offer per interval.
+    fn offered(&self, class: usize) -> (u32, u32) {
+        let own = self.own.broadcasts[class].max(self.sent.broadcasts[class]);
+        (own, own.saturating_add(self.others.broadcasts[class]))
+    }
+
+    /// Returns the time between two of this node's reliable broadcast packets. All nodes share `per_second` in
+    /// proportion to their demand.
+    #[must_use]
+    pub fn packet_interval(&self, per_second: u32) -> Duration {
+        let (own, all) = self.offered(0);
+        // What the other nodes leave unused is free.
+        let unused = per_second.saturating_sub(all - own);
+        let share = f64::from(per_second) * f64::from(own.max(1))
+            / f64::from(all.saturating_add(u32::from(own == 0)));
+        INTERVAL.div_f64(share.max(unused.into()))
+    }
+
+    /// Counts a reliable broadcast packet from a client outside the stage.
+    pub const fn note_reliable(&mut self) {
+        self.own.broadcasts[0] = self.own.broadcasts[0].saturating_add(1);
+    }
+
+    /// Adds the reliable packets that still wait to this interval's demand. Call it before [`Self::tick`].
+    pub fn note_waiting(&mut self, packets: u32) {
+        // A long queue must not take the other nodes' shares.
+        let (_, all) = self.offered(0);
+        let counted = packets.min(
+            PACKETS_PER_SECOND_MIN
+                .max(self.own.broadcasts[0])
+                .max(all / 8),
+        );
+        self.own.broadcasts[0] = self.own.broadcasts[0].saturating_add(counted);
+    }
+
+    /// Counts a lossy broadcast of `packets` from a client outside the stage, and returns whether it reaches the
+    /// audience. All nodes together admit what reliable packets leave of `per_second`, in proportion to their rates.
+    pub fn admit_lossy(&mut self, packets: u32, per_second: u32) -> bool {
+        self.own.broadcasts[1] = self.own.broadcasts[1].saturating_add(packets);
         self.draws += 1;
-        let offered = |class: usize| {
-            let own = self.own.broadcasts[class].max(self.sent.broadcasts[class]);
-            own.saturating_add(self.others.broadcasts[class])
-        };
-        let available = per_second.saturating_sub(if is_lossy { offered(0) } else { 0 });
+        let available = per_second.saturating_sub(self.offered(0).1);
         // Draw at random, because a node's share can be far below one message per interval.
-        let draw = mix(mix(self.node.0) ^ self.draws) % u64::from(offered(class).max(1));
-        let is_admitted = draw < available.into() && self.admitted[class] < available;
+        let draw = mix(mix(self.node.0) ^ self.draws) % u64::from(self.offered(1).1.max(1));
+        let is_admitted = draw < available.into() && self.admitted < available;
         if is_admitted {
-            self.admitted[class] = self.admitted[class].saturating_add(packets);
+            self.admitted = self.admitted.saturating_add(packets);
         }
         is_admitted
     }
@@ -511,9 +540,7 @@ mod tests {
         for second in 0..200 {
             let now = start + INTERVAL * second;
             for (at, sent) in [100, 400].into_iter().enumerate() {
-                admitted[at] += (0..sent)
-                    .filter(|_| nodes[at].admit_broadcast(1, false, 5))
-                    .count();
+                admitted[at] += (0..sent).filter(|_| nodes[at].admit_lossy(1, 5)).count();
                 let report = nodes[at].tick(now, &world.state, room(&world));
                 let from = nodes[at].node;
                 let rate = report.expect("has a rate").broadcasts;
@@ -523,8 +550,8 @@ mod tests {
         assert!((160..250).contains(&admitted[0]), "{admitted:?}");
         assert!((640..880).contains(&admitted[1]), "{admitted:?}");
         let mut quiet = Reports::new(NodeId(1));
-        assert!((0..5).all(|_| quiet.admit_broadcast(1, false, 5)));
-        assert!(!quiet.admit_broadcast(1, false, 5));
+        assert!((0..5).all(|_| quiet.admit_lossy(1, 5)));
+        assert!(!quiet.admit_lossy(1, 5));
     }
 
     #[test]
@@ -533,11 +560,9 @@ mod tests {
         let start = Instant::now();
         let mut reports = Reports::new(NodeId(1));
         for second in 0..20 {
-            let lossy = (0..100)
-                .filter(|_| reports.admit_broadcast(1, true, 20))
-                .count();
+            let lossy = (0..100).filter(|_| reports.admit_lossy(1, 20)).count();
             assert!(second == 0 || lossy <= 4, "{lossy}");
-            assert!((0..4).all(|_| reports.admit_broadcast(4, false, 20)));
+            (0..16).for_each(|_| reports.note_reliable());
             reports.tick(start + INTERVAL * second, &world.state, room(&world));
         }
     }

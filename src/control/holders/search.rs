@@ -1,7 +1,7 @@
 //! Finds the region that serves a client whose room may be in other regions.
 //!
 //! The client's region imports the room, or offers the client to a region that has more of it.
-//! `node/api/holders.rs` and the simulator execute the steps of a [`Search`].
+//! `node/api/holders/clients.rs` and the simulator execute the steps of a [`Search`].
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -199,10 +199,9 @@ impl Guard {
         let is_dead = |id: NodeId| liveness.get(&id).is_some_and(|peer| peer.is_gone(now));
         let voters = view.voters.iter();
         let gone: BTreeSet<NodeId> = voters.filter(|id| is_dead(**id)).copied().collect();
-        // A grace period extends no lease in advance, so a process that was frozen in it finds its lease expired.
         let contacts: BTreeMap<NodeId, Instant> = liveness
             .iter()
-            .filter_map(|(id, peer)| Some((*id, peer.contact()?.min(now))))
+            .filter_map(|(id, peer)| Some((*id, peer.answered?)))
             .collect();
         let found = contact(node, view.voters, &gone, &contacts, now);
         let led = match view.leader {

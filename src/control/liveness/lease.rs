@@ -2,8 +2,7 @@
 //!
 //! The [`LeaseRenewer`] extends the lease when a majority of voters acknowledges this node's pings.
 //! The lease runs from the *send* time of those pings and is shorter than the failure timeout.
-//! Declaring a node lost also needs a majority. Majorities intersect, so the lease expires first. A
-//! region without participants skips most pings ([`super::table`]).
+//! Declaring a node lost also needs a majority. Majorities intersect, so the lease expires first.
 //!
 //! Shards check the lease against the monotonic clock before sending, so they notice an expiry even
 //! after a process pause. Reacquiring the lease requires a linearizable read, which reveals any

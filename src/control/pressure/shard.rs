@@ -13,8 +13,6 @@ const WINDOW: Duration = Duration::from_millis(200);
 const WAIT: [(u64, u32); 4] = [(0, 0), (78, FULL), (100, OVERLOADED), (200, MAX)];
 /// This many bad samples in a row count before their median does.
 const LASTING: usize = 4;
-/// The pressure of a wait of 160 ms.
-const NEARLY_FAILING: u32 = 96;
 /// Datagrams that wait longer than this go before commands.
 const LATE: Duration = Duration::from_millis(120);
 /// Commands then still run after this many datagrams, or after [`COMMAND_DELAY_MAX`].
@@ -22,21 +20,6 @@ const DATAGRAMS_PER_TURN: usize = 512;
 const COMMAND_DELAY_MAX: Duration = Duration::from_millis(300);
 /// At [`MAX`], RTP of this age is discarded. It would be too late for a conversation, and delay all later packets.
 const AGE_MAX: Duration = Duration::from_millis(300);
-
-/// The part of a planned pause between reads that counts as a wait. [`WAIT`] leaves room for it.
-const COUNTED_PAUSE: Duration = Duration::from_millis(60);
-
-/// Returns how much of a datagram's `wait` shows pressure, if the thread pauses for `pause` between reads.
-#[must_use]
-pub fn counted_wait(wait: Duration, pause: Duration) -> Duration {
-    wait.saturating_sub(pause.saturating_sub(COUNTED_PAUSE))
-}
-
-/// Returns the pressure by which a thread's rooms move. A long `pause` keeps them audible, but a spare node adds less delay.
-#[must_use]
-pub fn moving_percent(measured: u32, pause: Duration) -> u32 {
-    measured.max(if pause > COUNTED_PAUSE { OVERLOADED } else { 0 })
-}
 
 /// Measures a media thread.
 #[derive(Debug)]
@@ -123,12 +106,6 @@ impl ShardMeter {
     #[must_use]
     pub const fn percent(&self) -> u32 {
         self.percent
-    }
-
-    /// Whether datagrams of the newest sample have waited so long that further work would make them too late.
-    #[must_use]
-    pub fn is_late(&self) -> bool {
-        self.busy_max > 0 && self.wait_samples.lowest_of_last(1) >= NEARLY_FAILING
     }
 
     /// Returns the share of the last two seconds in which the thread has worked.

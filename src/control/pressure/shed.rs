@@ -3,8 +3,7 @@
 //! Only a room whose traffic has just grown can pause: one that has arrived, or one that floods. So a running
 //! call never pauses for another room's sake.
 //!
-//! After a peer's loss, a node at 95 % of its CPU quota pauses such rooms at once, before any call
-//! is late. It reports a pressure of at least 80 while it has paused rooms.
+//! A node reports a pressure of at least 80 while it has paused rooms.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -23,8 +22,6 @@ const GROWTH_MIN: f64 = 2.0;
 const GROWTH_SHARE_MIN: f64 = 0.05;
 /// Paused rooms with this share of the running rooms' cost can continue at once.
 const CONTINUED_SHARE: f64 = 0.1;
-/// This many datagrams a second overload no healthy thread. Five audio calls read and send as many.
-const LIGHT_TRAFFIC: f64 = 1000.0;
 /// The upper video layers return after this long below [`FULL`].
 const LAYERS_RETURN_AFTER: Duration = Duration::from_secs(10);
 /// The shortest and the longest pause. Each further pause of a room is twice as long.
@@ -71,8 +68,6 @@ pub struct Shedder {
     /// When rooms last paused or continued.
     changed_at: Instant,
     lowest_layers_until: Option<Instant>,
-    /// Whether the thread has so little traffic that neither a room nor a flood can be the cause of an overload.
-    is_light: bool,
 }
 
 impl Shedder {
@@ -85,7 +80,6 @@ impl Shedder {
             updated_at: now,
             changed_at: now,
             lowest_layers_until: None,
-            is_light: true,
         }
     }
 
@@ -96,14 +90,14 @@ impl Shedder {
     }
 
     /// Takes the `traffic` of all rooms, and decides. `percent` and `is_failing` come from the thread's meter.
-    /// `datagrams` counts all that the thread has read or sent since the last call, on any path. It has discarded
-    /// `late` ones of them at once.
+    /// `datagrams` counts all that the thread has read or sent since the last call, on any path, except those
+    /// that it has discarded as late.
     pub fn update(
         &mut self,
         now: Instant,
         (percent, is_failing): (u32, bool),
         traffic: &HashMap<&RoomName, Traffic>,
-        (datagrams, late): (u64, u64),
+        datagrams: u64,
     ) {
         let elapsed = now.saturating_duration_since(std::mem::replace(&mut self.updated_at, now));
         self.rooms.retain(|name, _| traffic.contains_key(name));
@@ -127,18 +121,12 @@ impl Shedder {
             self.lowest_layers_until = Some(now + LAYERS_RETURN_AFTER);
         }
         self.lowest_layers_until.take_if(|until| *until <= now);
-        let per_second = |count| count as f64 / elapsed.max(INTERVAL).as_secs_f64();
-        // The thread sends nothing for a paused room, but its cost shows what the next node would send.
-        self.is_light = per_second(datagrams).max(self.total_cost()) <= LIGHT_TRAFFIC;
         if is_failing {
-            self.pause(now, per_second(datagrams.saturating_sub(late)));
+            let seconds = elapsed.max(INTERVAL).as_secs_f64();
+            self.pause(now, datagrams as f64 / seconds);
         } else if percent < PAUSING && now >= self.changed_at + PAUSE.0 {
             self.continue_some(now);
         }
-    }
-
-    fn total_cost(&self) -> f64 {
-        self.rooms.values().map(|room| room.cost).sum()
     }
 
     /// Pauses the rooms that have grown most, until they make up half of all growth.
@@ -209,13 +197,12 @@ impl Shedder {
 
     /// Returns the rooms that should move at the pressure `percent`: the paused ones, and then the newest.
     /// A room with most of the load stays, because it would overload the next node too.
-    /// That does not apply to a light load.
     #[must_use]
     pub fn rooms_to_move(&self, percent: u32) -> Vec<RoomName> {
-        let total = self.total_cost();
+        let total: f64 = self.rooms.values().map(|room| room.cost).sum();
         let mut rooms: Vec<_> = (self.rooms.iter())
             .filter(|(_, room)| percent >= OVERLOADED || room.paused_until.is_some())
-            .filter(|(_, room)| room.cost > 0.0 && (self.is_light || room.cost <= total / 2.0))
+            .filter(|(_, room)| room.cost > 0.0 && room.cost <= total / 2.0)
             .collect();
         rooms.sort_by_key(|(name, room)| (room.paused_until.is_some(), room.number, *name));
         rooms

@@ -49,14 +49,6 @@ fn media_thread_has_pressure_when_it_is_busy_or_its_datagrams_wait() {
 }
 
 #[test]
-fn one_late_sample_holds_back_restores() {
-    for (busy_max, wait, expected) in [(85, 150, false), (85, 160, true), (0, 900, false)] {
-        let steps = [(200, 1, 1); 10].into_iter().chain([(200, 1, wait)]);
-        assert_eq!(meter(busy_max, steps).0.is_late(), expected, "{wait} ms");
-    }
-}
-
-#[test]
 fn stall_raises_no_pressure_and_an_idle_thread_loses_it() {
     let steady = [(100, 1, 1); 30];
     for stall in [(9000, 0, 9000), (9000, 9000, 1), (2250, 0, 250)] {
@@ -103,180 +95,59 @@ fn resources_fill_a_node_at_their_reserves() {
     ] {
         let now = Instant::now();
         let mut gauge = Gauge::new(now, LIMITS);
-        gauge.sample_resources(now, resources);
+        gauge.sample_resources(resources);
         assert_eq!(gauge.pressure(0), Pressure::new(percent, cause));
         assert_eq!(gauge.admission(0, 0), gauge.pressure(0));
     }
 }
 
-/// The gauge of a node with a CPU quota of `cores`, and the CPU time that the node has `used`.
-struct LimitedNode {
-    gauge: Gauge,
-    now: Instant,
-    used: Duration,
-    cores: f64,
-}
-
-impl LimitedNode {
-    fn new(cores: f64) -> Self {
-        let now = Instant::now();
-        Self {
-            gauge: Gauge::new(now, LIMITS),
-            now,
-            used: Duration::ZERO,
-            cores,
-        }
-    }
-
-    /// Uses `percent` of the quota for a second.
-    fn run_second(&mut self, percent: u32) {
-        self.now += 1000 * MS;
-        self.used += (10.0 * self.cores) as u32 * percent * MS;
-        let resources = Resources {
-            cpu: Some((self.used, self.cores)),
-            ..Resources::default()
-        };
-        self.gauge.sample_resources(self.now, resources);
-    }
-}
-
 #[test]
-fn node_at_its_cpu_quota_reads_in_larger_batches_before_it_is_full() {
-    let mut node = LimitedNode::new(0.5);
-    for (percent, seconds, pause_ms, pressure) in [
-        (90, 3, 0, 36),
-        (100, 1, 20, 38),
-        (51, 3, 20, 33),
-        (90, 2, 40, SPARE),
-        (88, 3, 40, 64),
-        (100, 4, 60, PAUSING),
-        (85, 4, 60, FULL),
-        (75, 4, 60, 60),
-        (66, 4, 40, 48),
-        (20, 7, 0, 8),
+fn node_is_full_at_70_percent_of_its_cpu_limit() {
+    // The limit, the milliseconds of CPU time in each second, and `limit.shard_load_percent`.
+    for (cores, used, shard_load_percent, expected) in [
+        (Some(0.5), 300, 85, 60),
+        (Some(0.5), 350, 85, FULL),
+        (Some(0.5), 500, 85, OVERLOADED),
+        (Some(4.0), 1000, 85, 25),
+        (Some(0.5), 500, 0, 0),
+        (None, 2000, 85, 0),
     ] {
-        for _ in 0..seconds {
-            node.run_second(percent);
-        }
-        let gauge = &node.gauge;
-        assert_eq!(
-            (gauge.read_pause(), gauge.admission(0, 0).percent),
-            (pause_ms * MS, pressure),
-            "{percent} %"
-        );
-    }
-}
-
-#[test]
-fn late_signalling_pauses_rooms_only_at_the_quota_after_a_loss() {
-    for (cores, has_lost_node, expected) in
-        [(1.0, true, true), (1.0, false, false), (2.0, true, false)]
-    {
         let start = Instant::now();
-        let mut gauge = Gauge::new(start, LIMITS);
-        for step in 0..10 {
-            let elapsed = step * 200 * MS;
-            let resources = Resources {
-                cpu: Some((elapsed, cores)),
-                ..Resources::default()
-            };
-            gauge.sample_resources(start + elapsed, resources);
-            gauge.sample(
-                start + elapsed,
-                Sample {
-                    session_wait: 300 * MS,
-                    ..Sample::default()
-                },
-            );
-        }
-        gauge.sample_region(start + 2000 * MS, has_lost_node);
-        assert_eq!(gauge.shedding(false) == MAX, expected);
-        assert_eq!(gauge.turn_interval(), (cores < 2.0).then_some(25 * MS));
-    }
-}
-
-#[test]
-fn loss_takes_the_reserve_at_once_and_pauses_rooms_when_that_is_used_up() {
-    let mut node = LimitedNode::new(1.0);
-    for (has_lost_node, percent, seconds, pause_ms, shedding) in [
-        (false, 100, 2, 20, 40),
-        (false, 80, 3, 20, 51),
-        (true, 80, 1, 60, 51),
-        (true, 88, 2, 60, 76),
-        (true, 100, 2, 180, MAX),
-        (true, 70, 4, 180, FULL),
-        (true, 60, 2, 60, FULL),
-        (true, 80, 2, 60, 60),
-        (true, 80, 60, 60, 60),
-        (true, 100, 4, 60, MAX),
-        (false, 100, 3, 60, PAUSING),
-        (true, 100, 1, 180, MAX),
-        (false, 85, 60, 180, FULL),
-        (false, 72, 3, 60, FULL),
-    ] {
-        for _ in 0..seconds {
-            node.run_second(percent);
-            node.gauge.sample_region(node.now, has_lost_node);
-        }
-        let gauge = &node.gauge;
-        if has_lost_node && seconds > 1 {
-            assert!(gauge.admission(0, 0).percent >= FULL, "{percent} %");
-        }
-        assert_eq!(
-            (gauge.read_pause(), gauge.shedding(false)),
-            (pause_ms * MS, shedding),
-            "{percent} %"
-        );
-    }
-}
-
-#[test]
-fn read_pause_stays_while_paused_rooms_hide_the_load_of_a_takeover() {
-    let mut node = LimitedNode::new(1.0);
-    for (has_lost_node, shard_percent, percent, seconds, pause_ms) in [
-        (false, 0, 100, 8, 60),
-        (false, PAUSING, 60, 6, 40),
-        (true, PAUSING, 50, 59, 180),
-        (true, PAUSING, 50, 8, 20),
-    ] {
-        node.gauge.sample_region(node.now, has_lost_node);
-        let sample = Sample {
-            shard_percent,
-            ..Sample::default()
+        let limits = Limits {
+            shard_load_percent,
+            ..LIMITS
         };
-        node.gauge.sample(node.now, sample);
-        for _ in 0..seconds {
-            node.run_second(percent);
+        let mut gauge = Gauge::new(start, limits);
+        gauge.sample_resources(Resources {
+            cores,
+            ..Resources::default()
+        });
+        for second in 0..5 {
+            let sample = Sample {
+                cpu_time: second * used * MS,
+                ..Sample::default()
+            };
+            gauge.sample(start + second * 1000 * MS, sample);
         }
-        let gauge = &node.gauge;
-        assert_eq!(gauge.read_pause(), pause_ms * MS, "after {seconds} s");
+        assert_eq!(gauge.admission(0, 0).percent, expected, "{used} ms");
     }
 }
 
 #[test]
-fn node_that_starts_among_calls_has_the_reserve_for_a_minute() {
-    for (expects_rooms, idle_seconds, pause_ms, limit) in [
-        (false, 0, 60, CpuLimit::Reached),
-        (true, 0, 180, CpuLimit::Takeover),
-        (true, 60, 60, CpuLimit::Reached),
+fn node_saves_cpu_time_before_it_is_full_and_stays_full_for_ten_seconds() {
+    let start = Instant::now();
+    let mut gauge = Gauge::new(start, LIMITS);
+    for (second, used, percent, saves) in [
+        (0, [49, 49], 49, false),
+        (1, [30, 89], 69, true),
+        (2, [30, 90], FULL, true),
+        (11, [25, 25], FULL, true),
+        (12, [24, 24], 24, false),
     ] {
-        let mut node = LimitedNode::new(1.0);
-        if expects_rooms {
-            node.gauge.expect_rooms(node.now);
-        }
-        (0..idle_seconds).for_each(|_| node.run_second(10));
-        assert_eq!(node.gauge.cpu_limit(node.now), CpuLimit::Below);
-        (0..12).for_each(|_| node.run_second(100));
-        assert_eq!(node.gauge.read_pause(), pause_ms * MS);
-        assert_eq!(node.gauge.cpu_limit(node.now), limit);
+        gauge.sample_cpu(start + second * 1000 * MS, used);
+        assert_eq!(gauge.admission(0, 0).percent, percent, "second {second}");
+        assert_eq!(gauge.saves_cpu(), saves, "second {second}");
     }
-}
-
-#[test]
-fn rooms_move_from_a_thread_that_needs_the_longest_read_pause() {
-    assert_eq!(shard::moving_percent(54, 60 * MS), 54);
-    assert_eq!(shard::moving_percent(54, 180 * MS), OVERLOADED);
-    assert_eq!(shard::moving_percent(MAX, 180 * MS), MAX);
 }
 
 #[test]
@@ -345,12 +216,8 @@ impl Thread {
         let all = 2 * rooms.iter().sum::<u32>() + foreign;
         for _ in 0..updates {
             self.now += INTERVAL;
-            self.shedder.update(
-                self.now,
-                (percent, percent >= MAX),
-                &traffic,
-                (all.into(), 0),
-            );
+            self.shedder
+                .update(self.now, (percent, percent >= MAX), &traffic, all.into());
         }
         (0..rooms.len())
             .filter(|index| self.shedder.is_paused(&names[*index]))
@@ -377,68 +244,12 @@ fn only_rooms_that_have_added_the_load_pause() {
 }
 
 #[test]
-fn room_with_most_of_the_load_moves_only_without_any_flood() {
-    for (rooms, foreign, expected) in [
-        (&[50][..], 0, vec!["0"]),
-        (&[50], 9000, vec![]),
-        (&[9000], 0, vec![]),
-        (&[9000, 50], 0, vec!["1"]),
-    ] {
+fn room_with_most_of_the_load_stays() {
+    for (rooms, expected) in [(&[9000][..], vec![]), (&[9000, 50], vec!["1"])] {
         let mut thread = Thread::with_running_calls();
-        thread.run(1, OVERLOADED, rooms, foreign);
+        thread.run(1, OVERLOADED, rooms, 0);
         let expected = Vec::from_iter(expected.into_iter().map(RoomName::from));
         assert_eq!(thread.shedder.rooms_to_move(OVERLOADED), expected);
-    }
-}
-
-#[test]
-fn room_with_many_listeners_is_no_light_load_even_if_nothing_is_sent() {
-    let now = Instant::now();
-    let room = RoomName::from("lecture");
-    for (sessions, moves) in [(2, true), (150, false)] {
-        let mut shedder = Shedder::new(now);
-        let datagrams = 150;
-        let traffic = HashMap::from([(
-            &room,
-            Traffic {
-                datagrams,
-                sessions,
-            },
-        )]);
-        shedder.update(
-            now + INTERVAL,
-            (OVERLOADED, false),
-            &traffic,
-            (datagrams.into(), 0),
-        );
-        assert_eq!(!shedder.rooms_to_move(OVERLOADED).is_empty(), moves);
-    }
-}
-
-#[test]
-fn any_work_counts_as_load_until_the_pressure_no_longer_shows_it() {
-    let mut now = Instant::now();
-    let mut gauge = Gauge::new(now, LIMITS);
-    let mut cpu_time = Duration::ZERO;
-    // Each step has its seconds, and the milliseconds of CPU time in each.
-    for (seconds, used, expected) in [
-        (5, 10, false),
-        (1, 150, true),
-        (10, 10, true),
-        (2, 10, false),
-    ] {
-        for _ in 0..seconds {
-            now += 1000 * MS;
-            cpu_time += used * MS;
-            gauge.sample(
-                now,
-                Sample {
-                    cpu_time,
-                    ..Sample::default()
-                },
-            );
-        }
-        assert_eq!(gauge.has_load(now), expected, "{seconds} s at {used} ms");
     }
 }
 

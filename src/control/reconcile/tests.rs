@@ -233,3 +233,38 @@ fn restarted_node_links_its_shards_with_its_new_boot_id_before_raft_records_the_
     restarted.compare((&"r".into(), 0), relays, &log.state, &mut actions);
     assert_eq!(describe(&actions)[0], format!("link {}/2", sibling(1)));
 }
+
+#[test]
+fn large_meeting_is_relayed_between_the_shards_of_its_publishers_and_listeners() {
+    let mut log = Log::new(1);
+    log.reconciler = Reconciler::new(NodeId(1), 2);
+    let join = |log: &mut Log, identity: &str| {
+        let mut join = fixture::join_of("r", identity, 1);
+        join.spread_in(&log.state);
+        log.apply(Change::Join(Box::new(join)))
+    };
+    let shard = |log: &Log, identity: &str| {
+        let room = &log.state.rooms[&RoomName::from("r")];
+        room.participants[&Identity::from(identity)].shard(&room.name, 2)
+    };
+    let relay = |track: &str, from: usize| {
+        let [from, to] = [from, 1 - from].map(|shard| sibling(shard as u16));
+        [format!("{track} to {to}"), format!("{track} from {from}")]
+    };
+    let own = shard_of(&"r".into(), 2);
+    for number in 0..16 {
+        assert_eq!(join(&mut log, &format!("p{number}")), NOTHING);
+        assert_eq!(shard(&log, &format!("p{number}")), own);
+    }
+    assert_eq!(log.publish("p0"), NOTHING);
+    let actions = join(&mut log, "p16");
+    assert!(relay("TR_p0", own).iter().all(|one| actions.contains(one)));
+    let late = Vec::from_iter((17..117).map(|number| format!("p{number}")));
+    late.iter()
+        .for_each(|identity| _ = join(&mut log, identity));
+    let others = Vec::from_iter(late.iter().filter(|one| shard(&log, one) != own));
+    assert!((35..65).contains(&others.len()), "{}", others.len());
+    let actions = log.publish(others[0]);
+    let expected = relay(&format!("TR_{}", others[0]), 1 - own);
+    assert!(expected.iter().all(|one| actions.contains(one)));
+}

@@ -14,9 +14,8 @@ use super::{CheckpointInfo, Decision, Mode, Trigger, choose_mode};
 /// Timeout for a takeover claim sent to a node of this region. If the previous home does not
 /// respond, its lease usually expires within this time. No nonce depends on that.
 const CLAIM_TIMEOUT: Duration = Duration::from_millis(600);
-/// Timeout for a node of this region while no reply has the connections' keys. A throttled node answers late,
-/// and some clients cannot repeat their DTLS handshake.
-/// Native SDKs give up their resume after 5 s, of which they may have waited 2 s for their turn.
+/// Timeout for a node of this region while no reply has the connections' keys. An overloaded node answers late,
+/// and some clients cannot repeat their DTLS handshake. It is half of a native SDK's time for a resume.
 const KEYS_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for a takeover claim sent to a node of another region. The node's RTT is added.
 const REMOTE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -79,7 +78,7 @@ pub struct Outcome<'a, R> {
     /// The reply with the newest session snapshot.
     pub session: Option<&'a R>,
     /// The client's last reliable message that reached every node of the room. It is at least 1 if
-    /// any node has a message, because the JavaScript SDK treats 0 as absent.
+    /// a node that is not lost has a message, because the JavaScript SDK treats 0 as absent.
     pub last_sequence: u32,
     /// The last message that the previous home may have acknowledged to the client.
     pub acknowledged: u32,
@@ -100,6 +99,10 @@ pub struct Claimant<R> {
     /// The nodes that have not replied, each with its deadline.
     open: BTreeMap<NodeId, Deadline>,
     replies: Vec<R>,
+    /// The recipients that were lost at the start. No reader waits for a message that only they have.
+    lost: Vec<NodeId>,
+    /// Whether another recipient has a message of the client.
+    has_message: bool,
     restored: Option<Mode>,
 }
 
@@ -113,9 +116,13 @@ impl<R: Reply> Claimant<R> {
     ) -> Self {
         let open = (sources.into_iter())
             .filter_map(|(node, link)| Some((node, deadline(now, state, node, link)?)));
+        let open: BTreeMap<_, _> = open.collect();
+        let lost = open.keys().copied().filter(|node| is_lost(state, *node));
         Self {
             moved,
-            open: open.collect(),
+            lost: lost.collect(),
+            has_message: false,
+            open,
             replies: Vec::new(),
             restored: None,
         }
@@ -137,6 +144,7 @@ impl<R: Reply> Claimant<R> {
         self.open.remove(&node)?;
         self.replies.push(reply?);
         let reply = self.replies.last()?;
+        self.has_message |= reply.report().reached > 0 && !self.lost.contains(&node);
         if self.restored.is_some() {
             return None;
         }
@@ -194,6 +202,7 @@ impl<R: Reply> Claimant<R> {
 
     /// Evaluates the replies together with this node's own.
     pub fn finish(&mut self, local: R) -> Outcome<'_, R> {
+        let has_message = self.has_message || local.report().reached > 0;
         self.replies.push(local);
         let decision = self.decide(None, self.replies.iter());
         let reports = self.replies.iter().map(R::report);
@@ -207,7 +216,11 @@ impl<R: Reply> Claimant<R> {
                 let checkpoint = one.report().checkpoint;
                 (checkpoint.epoch, checkpoint.number)
             }),
-            last_sequence: dispatched.clone().min().unwrap_or(0).max(reached.min(1)),
+            last_sequence: dispatched
+                .clone()
+                .min()
+                .unwrap_or(0)
+                .max(has_message.into()),
             // A home acknowledges a message once all nodes of the room have it, or else its standby.
             // Zero means that a node began to serve the room later.
             acknowledged: dispatched
@@ -474,6 +487,20 @@ mod tests {
                 is_accepted
             );
         }
+    }
+
+    #[test]
+    fn client_resends_its_first_message_if_only_a_lost_node_has_it() {
+        let now = Instant::now();
+        let lost = state_with(NodeState::Lost {
+            cause: LossCause::Unreachable,
+        });
+        let sources = [2, 3].map(|id| (NodeId(id), Link::Connected(None)));
+        let mut claimant = Claimant::new(now, claimant(now).moved, &lost, sources);
+        let local = report(0, None);
+        claimant.handle_reply(NodeId(2), Some(report(5, Some(2))), &local);
+        claimant.handle_reply(NodeId(3), Some(report(4, Some(0))), &local);
+        assert_eq!(claimant.finish(local).last_sequence, 0);
     }
 
     #[test]

@@ -64,6 +64,12 @@ pub fn inspect(payload: &[u8]) -> Option<Inspection> {
     })
 }
 
+/// Returns whether a packet is the last one of its spatial layer's frame.
+#[must_use]
+pub fn ends_frame(payload: &[u8]) -> bool {
+    payload.first().is_some_and(|flags| flags & IS_END != 0)
+}
+
 fn skip_references(descriptor: &mut Descriptor, payload: &[u8]) -> Option<()> {
     for _ in 0..REFERENCES_MAX {
         if descriptor.read_byte(payload)? & 1 == 0 {

@@ -13,7 +13,7 @@ use crate::command::{Channel, Command, PeerId, PeerRole, Settings};
 use crate::discard::Discard;
 use crate::event::Event;
 use crate::peer::negotiation::{Formats, NegotiationError};
-use crate::peer::sctp::SendError;
+use crate::peer::sctp::{SendError, Tracking};
 use crate::peer::sdp::Parsed;
 
 impl Engine {
@@ -57,6 +57,7 @@ impl Engine {
                 }
                 self.checkpoint(now, id);
             }
+            Command::Echo { peer } => self.offers.handle_echo(now, peer),
             Command::ClosePeer { peer } => self.close_peer(now, peer),
             Command::Offer { peer, id, sdp } => self.handle_offer(now, peer, id, *sdp),
             Command::Answer { peer, id, sdp } => self.handle_answer(now, peer, id, *sdp),
@@ -129,7 +130,8 @@ impl Engine {
                 channel,
                 payload,
                 share,
-            } => self.send_data(now, peer, channel, payload, share),
+                tracking,
+            } => self.send_data(now, peer, channel, payload, share, tracking),
             Command::GrantCredit { peer, credit } => self.grant_credit(now, peer, &credit),
             Command::RaiseCeiling {
                 peer,
@@ -207,7 +209,7 @@ impl Engine {
             return;
         };
         if peer.negotiation.quirks().needs_close_notify && !peer.suspended {
-            peer.transport.close(now, true);
+            peer.transport.close(true);
             while let Some((to, bytes)) = peer.transport.poll_transmit() {
                 self.transmits.push(to, &bytes);
             }
@@ -357,8 +359,8 @@ impl Engine {
                 peer.negotiation
                     .subscribe(now, &track.sid, &stream, track.kind, formats);
                 peer.negotiation.set_stereo(&track.sid, is_stereo);
-                self.router
-                    .set_send(now, id, peer.negotiation.send_sections());
+                let section = peer.negotiation.send_section_of(&track.sid);
+                self.router.set_section(now, id, &track.sid, section);
                 self.advance(now, id);
             }
         }
@@ -455,8 +457,7 @@ impl Engine {
     fn stop_sending(&mut self, now: Instant, id: PeerId, track: &TrackSid) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.negotiation.unsubscribe(now, track);
-            self.router
-                .set_send(now, id, peer.negotiation.send_sections());
+            self.router.set_section(now, id, track, None);
             self.advance(now, id);
         }
     }
@@ -468,11 +469,15 @@ impl Engine {
         channel: Channel,
         payload: Bytes,
         share: Option<Share>,
+        tracking: Option<Tracking>,
     ) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
-        match peer.transport.send_data(now, channel, payload, share) {
+        match peer
+            .transport
+            .send_data(now, channel, payload, share, tracking)
+        {
             // Do not count `SendError::Full` here, because the transport already counts those
             // dropped messages.
             Ok(()) | Err(SendError::Full) => {}
@@ -511,8 +516,8 @@ impl Engine {
             if let Some(peer) = self.peers.get_mut(&id)
                 && peer.negotiation.set_formats(now, track, formats)
             {
-                self.router
-                    .set_send(now, id, peer.negotiation.send_sections());
+                let section = peer.negotiation.send_section_of(track);
+                self.router.set_section(now, id, track, section);
                 // Reschedule the peer, because the new codec may require a renegotiation that
                 // removes the track.
                 let due = peer.negotiation.deadline();

@@ -340,7 +340,11 @@ impl Peer {
         id: PeerId,
         router: &Router,
     ) -> Vec<SentStream> {
-        let mut streams = router.sent(now, id);
+        self.with_indices(router.sent(now, id))
+    }
+
+    /// Completes the router's `streams` with their SRTP indices.
+    pub(crate) fn with_indices(&self, mut streams: Vec<SentStream>) -> Vec<SentStream> {
         for stream in &mut streams {
             self.transport.note_sent(stream);
         }
@@ -463,7 +467,7 @@ fn restore_transport(
     rng: &mut impl Rng,
 ) -> Transport {
     let imported = restore.transport.as_ref().and_then(|snapshot| {
-        Transport::import(now, &transport, snapshot, SKIP, rng)
+        Transport::import(&transport, snapshot, SKIP, rng)
             .inspect_err(|reason| tracing::warn!(?reason, "cannot use the DTLS keys from a client's previous node; the client needs a new handshake"))
             .ok()
     });
@@ -479,7 +483,7 @@ fn restore_transport(
         }
         Transport::new(&transport, rng)
     });
-    continued.restore_log(now, &restore.logs);
+    continued.restore_log(now, &restore.logs, &restore.sent);
     continued.restore_channels(&restore.channels, restore.sequence);
     continued
 }

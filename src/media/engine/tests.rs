@@ -455,6 +455,7 @@ fn data_channels_carry_messages_both_ways() {
         channel: Channel::Reliable,
         payload: bytes::Bytes::from_static(b"down"),
         share: None,
+        tracking: None,
     };
     world.command(0, down);
     world.run(CONNECT_TIME);

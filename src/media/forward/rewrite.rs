@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::media::PlayoutDelay;
 
 use crate::codec::trailer::Trailer;
-use crate::codec::{Codec, dependencies, red};
+use crate::codec::{Codec, dependencies, red, vp9};
 use crate::parameters::{ExtensionIds, SendSection};
 use crate::receive::ring::{Ring, StoredPacket};
 use crate::rtp::extension::{
@@ -235,8 +235,12 @@ impl Template {
         let SharedPacket {
             stored, payload, ..
         } = packet;
-        let trailer = (self.strips_trailer && stored.marker)
-            .then(|| Trailer::find(stored.codec, payload))??;
+        if !self.strips_trailer {
+            return None;
+        }
+        // Each spatial layer's frame has a trailer, but only the picture's last one has the marker.
+        let ends_frame = stored.marker || stored.codec == Codec::Vp9 && vp9::ends_frame(payload);
+        let trailer = ends_frame.then(|| Trailer::find(stored.codec, payload))??;
         (payload.len() - trailer.len > usize::from(stored.descriptor.len)).then_some(trailer)
     }
 
@@ -522,6 +526,39 @@ mod tests {
             picture_offset: 1,
             tl0_offset: 250,
             ..Segment::empty()
+        }
+    }
+
+    #[test]
+    fn trailer_is_stripped_at_the_end_of_each_vp9_layer() {
+        let trailer = b"meta\xf6LKTS";
+        for (flags, strips_trailer, len) in [(0x0c, true, 3), (0x08, true, 12), (0x0c, false, 12)] {
+            let payload = [&[flags, 1, 2][..], trailer].concat();
+            let stored = StoredPacket {
+                codec: Codec::Vp9,
+                marker: false,
+                descriptor: vp9::inspect(&payload).expect("well formed").descriptor,
+                ..stored(crate::test_epoch())
+            };
+            let shared = SharedPacket {
+                stored: &stored,
+                payload: &payload,
+                dependencies: &[],
+                redundant: None,
+                abs_send_time: [0; 3],
+            };
+            let template = Template::new(
+                &SendSection {
+                    strips_trailer,
+                    ..section()
+                },
+                None,
+                true,
+            );
+            let mut buffer = [0; 200];
+            let written = write_media(&mut buffer, &template, &segment(), &shared);
+            let header = Header::parse(&buffer[..written]).expect("well formed");
+            assert_eq!(buffer[header.payload], payload[..len]);
         }
     }
 

@@ -15,17 +15,15 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use slab::Slab;
 
-use crate::bwe::Estimator;
 use crate::command::{PeerId, Settings};
 use crate::discard::{Discard, DiscardCounts};
 use crate::event::Event;
 use crate::forward::peer::Peer;
 use crate::forward::select::LAYERS_MAX;
 use crate::forward::subscription::{InitialSequences, Subscription};
-use crate::forward::track::{Outbound, REORDER_CLIENT, Track, hash_of};
+use crate::forward::track::{Outbound, REORDER_CLIENT, Track};
 use crate::index::{IdMap, IdSet};
-use crate::parameters::{ReceiveSection, SendSection};
-use crate::peer::snapshot::path::{STREAMS_MAX, SentStream};
+use crate::parameters::ReceiveSection;
 use crate::receive::demux::Section;
 use crate::relay::keys::RelaySecrets;
 use crate::relay::link::{Link, Local};
@@ -47,6 +45,7 @@ mod quality;
 mod relays;
 mod rings;
 mod samples;
+mod sections;
 mod stats;
 mod timer;
 
@@ -195,6 +194,7 @@ impl Router {
             track.has_nack = negotiated.feedback.nack;
             track.has_pli = negotiated.feedback.pli;
             track.may_ignore_pli = negotiated.feedback.may_ignore_pli;
+            self.timers.select_soon(track);
             describe::record_section(track, peer, &negotiated, &mut self.events);
             let layers = describe::section_layers(track, &negotiated);
             known.push(Section::new(negotiated, key, layers));
@@ -218,149 +218,6 @@ impl Router {
         }
         peer.demux.set_sections(known);
         self.timers.run_soon();
-    }
-
-    /// Replaces the negotiated media sections on which the router sends to a peer.
-    pub fn set_send(&mut self, now: Instant, peer: PeerId, mut sections: Vec<SendSection>) {
-        let state = self
-            .peers
-            .entry(peer)
-            .or_insert_with(|| Peer::new(now, &mut self.rng));
-        // One connection has one sequence of transport-wide numbers, under one extension id.
-        let mut video = sections
-            .iter()
-            .filter(|section| section.kind == Kind::Video)
-            .peekable();
-        if video.peek().is_some() {
-            let id = video.find_map(|section| section.extensions.twcc);
-            state.transport_cc = if self.config.has_congestion_control {
-                id
-            } else {
-                None
-            };
-            let estimator = state
-                .estimator
-                .get_or_insert_with(|| Box::new(Estimator::new(now, None)));
-            estimator.expect_feedback(state.transport_cc.is_some());
-        }
-        for section in &mut sections {
-            let is_numbered =
-                |id: &u8| section.kind == Kind::Video && Some(*id) == state.transport_cc;
-            section.extensions.twcc = section.extensions.twcc.filter(is_numbered);
-        }
-        let before = std::mem::replace(&mut state.sections, sections);
-        state.sent.clear();
-        for section in &state.sections {
-            let hash = hash_of(&section.track);
-            state.sent.insert(section.ssrc, hash);
-            if section.rtx_pt.is_some() {
-                state.sent.insert(section.rtx_ssrc, hash);
-            }
-        }
-        let mut tracks: Vec<TrackSid> = state
-            .sections
-            .iter()
-            .chain(&before)
-            .map(|section| section.track.clone())
-            .collect();
-        tracks.sort();
-        tracks.dedup();
-        for track in tracks {
-            self.bind(peer, &track);
-        }
-        self.allocate_soon(peer);
-    }
-
-    /// Binds a subscription to its negotiated SDP media section, if both exist.
-    fn bind(&mut self, peer: PeerId, sid: &TrackSid) {
-        let start = self.start();
-        let Some(state) = self.peers.get(&peer) else {
-            return;
-        };
-        let section = state.sections.iter().find(|section| section.track == *sid);
-        let Some(track) = self.by_sid.get(sid).map(|key| &mut self.tracks[*key]) else {
-            return;
-        };
-        if let Some(subscription) = track.subscription_mut(peer) {
-            let was_bound = subscription.ssrc().is_some();
-            subscription.set_section(section, start);
-            if !was_bound
-                && let Some((at, kept)) = section.and_then(|one| state.kept_streams.get(&one.ssrc))
-            {
-                subscription.continue_stream(*at, kept);
-            }
-            let mut others = state.sections.iter().filter(|other| other.track != *sid);
-            subscription.cold.has_other_video = others.any(|other| other.kind == Kind::Video);
-            let from = state
-                .restored_streams
-                .iter()
-                .find(|from| from.track == *sid);
-            if let Some((from, since)) = from.zip(state.restored_at) {
-                subscription.restore(since, from);
-            }
-            subscription.set_connected(state.is_connected);
-        }
-    }
-
-    /// Returns the outbound RTP state of each stream sent to a client, for a takeover checkpoint.
-    /// See [`Subscription::sent`].
-    #[must_use]
-    pub fn sent(&self, now: Instant, peer: PeerId) -> Vec<SentStream> {
-        let Some(state) = self.peers.get(&peer) else {
-            return Vec::new();
-        };
-        let sections = state.sections.iter();
-        let streams = sections.filter_map(|section| {
-            let track = &self.tracks[*self.by_sid.get(&section.track)?];
-            let index = track.find_subscription(peer).ok()?;
-            track.subscriptions[index].sent(now, &section.track)
-        });
-        streams.take(STREAMS_MAX).collect()
-    }
-
-    /// Saves the state of a peer's outbound streams. A later subscription with the same SSRC continues there.
-    pub fn keep_streams(&mut self, now: Instant, peer: PeerId) {
-        let streams = self.sent(now, peer).into_iter();
-        if let Some(state) = self.peers.get_mut(&peer) {
-            state
-                .kept_streams
-                .extend(streams.map(|one| (one.ssrc, (now, one))));
-        }
-    }
-
-    /// Pauses the client's RTP streams for which `is_blocked(ssrc)` is true, and resumes the
-    /// others. Returns true if any stream is paused.
-    ///
-    /// A stream is blocked before it reaches the SRTP indices that a new home would use after a
-    /// takeover.
-    pub fn block_streams(&mut self, peer: PeerId, is_blocked: impl Fn(u32) -> bool) -> bool {
-        let mut is_any_blocked = false;
-        for section in self
-            .peers
-            .get(&peer)
-            .iter()
-            .flat_map(|state| &state.sections)
-        {
-            let key = self.by_sid.get(&section.track);
-            if let Some(subscription) = key.and_then(|key| self.tracks[*key].subscription_mut(peer))
-            {
-                let is_blocked = is_blocked(section.ssrc) || is_blocked(section.rtx_ssrc);
-                subscription.set_blocked(is_blocked);
-                is_any_blocked |= is_blocked;
-            }
-        }
-        is_any_blocked
-    }
-
-    /// Restores a peer's outbound streams after a takeover. Each stream resumes once its
-    /// subscription has a negotiated media section.
-    pub fn restore(&mut self, now: Instant, peer: PeerId, streams: Vec<SentStream>) {
-        let state = self
-            .peers
-            .entry(peer)
-            .or_insert_with(|| Peer::new(now, &mut self.rng));
-        state.restored_streams = streams;
-        state.restored_at = Some(now);
     }
 
     fn start(&mut self) -> InitialSequences {
@@ -410,7 +267,7 @@ impl Router {
         }
         let layers = |section: &ReceiveSection| describe::section_layers(known, section);
         state.demux.rebind(&track.sid, key, layers);
-        self.timers.run_soon();
+        self.timers.select_soon(known);
     }
 
     /// Removes a local or relayed track, with its subscriptions and relays.
@@ -446,7 +303,16 @@ impl Router {
             }
         }
         self.bind(peer, track);
-        self.allocate_soon(peer);
+        self.subscription_changed(key, peer);
+    }
+
+    fn subscription_changed(&mut self, key: usize, peer: PeerId) {
+        let track = &mut self.tracks[key];
+        self.timers.settle_soon(track, peer);
+        // The periodic allocation is soon enough for the little bandwidth of audio.
+        if track.kind == Kind::Video {
+            self.allocate_soon(peer);
+        }
     }
 
     /// Removes a peer's subscription to a track.
@@ -454,6 +320,9 @@ impl Router {
         let Some(&key) = self.by_sid.get(track) else {
             return;
         };
+        if let Some(state) = self.peers.get_mut(&peer) {
+            state.handle_change(track, false);
+        }
         self.end_subscription(now, key, peer);
         self.timers.run_soon();
     }
@@ -464,6 +333,7 @@ impl Router {
             self.samples
                 .add_subscription(now, (track, index), &self.peers, true);
             track.remove_subscription(index);
+            track.is_touched = true;
         }
         self.remove_if_unused(key);
     }
@@ -476,10 +346,14 @@ impl Router {
         track: &TrackSid,
         settings: Settings,
     ) {
-        let known = self.by_sid.get(track).map(|key| &mut self.tracks[*key]);
-        if let Some(subscription) = known.and_then(|known| known.subscription_mut(peer)) {
+        if let Some(&key) = self.by_sid.get(track)
+            && let Some(subscription) = self.tracks[key].subscription_mut(peer)
+        {
             subscription.settings = settings;
-            self.allocate_soon(peer);
+            if let Some(state) = self.peers.get_mut(&peer) {
+                state.handle_change(track, settings.enabled);
+            }
+            self.subscription_changed(key, peer);
         }
     }
 
@@ -490,10 +364,11 @@ impl Router {
             .entry(peer)
             .or_insert_with(|| Peer::new(now, &mut self.rng));
         state.is_connected = true;
-        for track in state.sections.iter().map(|section| &section.track) {
-            let known = self.by_sid.get(track).map(|key| &mut self.tracks[*key]);
-            if let Some(subscription) = known.and_then(|known| known.subscription_mut(peer)) {
-                subscription.set_connected(true);
+        for slot in &state.slots {
+            if let Some((key, index)) = slot.locate(peer, &self.by_hash, &self.tracks) {
+                let track = &mut self.tracks[key];
+                track.subscriptions[index].set_connected(true);
+                track.unsettle(peer);
             }
         }
         self.timers.run_soon();
@@ -545,13 +420,11 @@ impl Router {
                 for layer in &mut track.layers {
                     layer.stream.key_frames.mark_urgent();
                 }
+                track.unsettle(peer_id);
             }
-            let is_local = track.source == TrackSource::Local(peer_id);
-            if is_local {
+            if track.source == TrackSource::Local(peer_id) {
                 track.forget_reported_qualities();
-            }
-            if is_local || track.find_subscription(peer_id).is_ok() {
-                track.select(now);
+                track.is_changed = true;
             }
         }
         self.timers.run_soon();
@@ -643,6 +516,7 @@ impl Router {
             return;
         };
         self.tracks[key].remove_outbound(node);
+        self.tracks[key].is_touched = true;
         self.remove_if_unused(key);
         self.timers.run_soon();
     }
@@ -651,7 +525,7 @@ impl Router {
     pub fn relay_from(&mut self, now: Instant, track: &TrackInfo, node: NodeId, epoch: Epoch) {
         let key = self.track_or_new(&track.sid, track.kind);
         self.expect_relay(now, key, track, node, epoch);
-        self.timers.run_soon();
+        self.timers.select_soon(&mut self.tracks[key]);
     }
 
     /// Handles a decrypted RTP packet from a peer. [`Self::forward`] then sends it to subscribers.
@@ -762,7 +636,13 @@ impl Router {
 
     /// Returns the next event. Call it until it returns `None`.
     pub fn poll_event(&mut self) -> Option<Event> {
-        self.events.pop_front()
+        let event = self.events.pop_front()?;
+        if let Event::SubscriptionStarted { peer, .. } = &event
+            && let Some(state) = self.peers.get_mut(peer)
+        {
+            state.expect_audio_change();
+        }
+        Some(event)
     }
 
     /// Returns a view of a track, if it exists on this shard.

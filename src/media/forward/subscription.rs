@@ -140,6 +140,8 @@ pub struct Cold {
     /// Whether the subscriber is a recorder, which also wants the audio from just before it has subscribed.
     pub is_recorder: bool,
     catch_up: Option<CatchUp>,
+    /// Whether the subscriber's settings or bandwidth have paused it, so that its client has all earlier packets.
+    is_interrupted: bool,
     /// How often the subscription has started again from the cache.
     repeats: u8,
     history: History,
@@ -230,6 +232,7 @@ impl Subscription {
                 has_other_video: false,
                 is_recorder: false,
                 catch_up: None,
+                is_interrupted: false,
                 history: History::default(),
                 other: placeholder,
                 repair: None,
@@ -343,6 +346,7 @@ impl Subscription {
         self.segment = Segment::empty();
         self.layer = NO_LAYER;
         self.is_catching_up = false;
+        self.cold.is_interrupted = false;
         self.cold.section = section.cloned();
         if let Some(section) = section {
             let delay = self.settings.playout_delay;
@@ -395,11 +399,14 @@ impl Subscription {
 
     /// Pauses or resumes the stream. A stream must pause when it has used all SRTP packet indices
     /// that its takeover checkpoint reserves.
-    pub fn set_blocked(&mut self, is_blocked: bool) {
-        if std::mem::replace(&mut self.cold.is_blocked, is_blocked) != is_blocked {
+    /// Returns whether that is a change.
+    pub fn set_blocked(&mut self, is_blocked: bool) -> bool {
+        let is_change = std::mem::replace(&mut self.cold.is_blocked, is_blocked) != is_blocked;
+        if is_change {
             self.update_ready();
             self.target = NO_LAYER;
         }
+        is_change
     }
 
     fn update_ready(&mut self) {
@@ -414,6 +421,7 @@ impl Subscription {
 
     /// Stops forwarding until the target layer's next key frame, or the next audio packet.
     pub fn pause(&mut self) {
+        self.cold.is_interrupted = false;
         if self.layer != NO_LAYER {
             self.close_segment();
             self.layer = NO_LAYER;
@@ -605,21 +613,25 @@ impl Subscription {
     /// Some clients, such as LiveKit's Go SDK, report a track only after its first packet. New
     /// subscriptions therefore get several of these packets, with exponential backoff. Established
     /// Opus subscriptions get a few silence frames right after the mute.
+    ///
+    /// Returns whether more may be due later.
     pub fn send_blank<W: Wire>(
         &mut self,
         now: Instant,
         started_at: Instant,
         is_encrypted: bool,
         wire: &mut W,
-    ) {
+    ) -> bool {
         let is_waiting = !self.is_started && !self.is_restored && self.blanks < BLANKS_MAX;
-        if !(is_waiting || self.silence_frames > 0) || now < self.cold.blank_at || !self.is_active()
-        {
-            return;
+        if !(is_waiting || self.silence_frames > 0) || !self.is_active() {
+            return false;
         }
         let Some(section) = &self.cold.section else {
-            return;
+            return false;
         };
+        if now < self.cold.blank_at {
+            return true;
+        }
         if is_waiting {
             self.cold.blank_at = now + BLANK_INTERVAL * (1 << self.blanks);
             self.blanks += 1;
@@ -639,6 +651,7 @@ impl Subscription {
             write_blank(buffer, &self.template, numbers, is_silence, time)
         });
         self.packets += 1;
+        true
     }
 
     /// Drops the inbound packets before `next`, and adjusts the sequence number offset, so that

@@ -164,6 +164,18 @@ pub struct Track {
     pub is_queued: bool,
     /// Whether a subscriber may be waiting for [`Self::send_cached`].
     pub is_catching_up: bool,
+    /// Whether a change may affect all subscriptions, so that the next run of the timers must visit them.
+    pub is_changed: bool,
+    /// Whether that run must visit [`Self::unsettled`], and tell the source what is needed.
+    pub is_touched: bool,
+    /// The subscribers whose subscription has changed, or waits for its video layer. May have duplicates.
+    pub unsettled: Vec<PeerId>,
+    /// The live layers and the sum of their generations, as of the last visit to all subscriptions.
+    selected_from: (u8, u32),
+    /// When a subscription may next need a sender report that no media frame has taken along.
+    reports_at: Option<Instant>,
+    /// Whether a subscription of this muted track may still need silence or padding.
+    pub has_blanks: bool,
     /// The next subscriber to serve, if a full transmit queue interrupted fan-out.
     resume: Option<PeerId>,
     /// Relays to downstream nodes.
@@ -172,6 +184,8 @@ pub struct Track {
     pub inbound: Option<Inbound>,
     /// The publisher's connection quality. `None` until its home has reported it.
     pub publisher_quality: Option<ConnectionQuality>,
+    /// The quality that all subscriptions have been told. A new subscription clears it.
+    pub told_quality: Option<ConnectionQuality>,
     /// Audio level meter.
     pub level: AudioLevel,
     /// Last reported audio level.
@@ -249,10 +263,17 @@ impl Track {
             pending: vec![],
             is_queued: false,
             is_catching_up: false,
+            is_changed: true,
+            is_touched: false,
+            unsettled: vec![],
+            selected_from: (0, 0),
+            reports_at: None,
+            has_blanks: false,
             resume: None,
             outbound: vec![],
             inbound: None,
             publisher_quality: None,
+            told_quality: None,
             level: AudioLevel::default(),
             level_reported: 0.0,
             last_status: (0, false),
@@ -293,6 +314,7 @@ impl Track {
             return;
         }
         self.source = source;
+        self.is_changed = true;
         self.is_started = false;
         self.is_subscriber_reported = false;
         self.source_since = Some(now);
@@ -320,6 +342,7 @@ impl Track {
     /// Resets the inbound relay state and sets the publisher's epoch.
     pub fn restart_relay(&mut self, epoch: u64) {
         self.reference.epoch = epoch;
+        self.is_changed = true;
         for layer in &mut self.layers {
             layer.remote_generation = None;
         }
@@ -343,6 +366,7 @@ impl Track {
             return;
         }
         self.is_muted = is_muted;
+        self.is_changed = true;
         self.level.silence();
         if is_muted {
             self.pending.clear();
@@ -391,6 +415,14 @@ impl Track {
     pub fn subscription_mut(&mut self, peer: PeerId) -> Option<&mut Subscription> {
         let index = self.find_subscription(peer).ok()?;
         self.subscriptions.get_mut(index)
+    }
+
+    /// Makes the next run of the timers visit a peer's subscription.
+    pub fn unsettle(&mut self, peer: PeerId) {
+        self.is_touched = true;
+        if self.unsettled.last() != Some(&peer) {
+            self.unsettled.push(peer);
+        }
     }
 
     /// Returns the index of a peer's subscription, or its insertion index as the error.
@@ -540,27 +572,42 @@ impl Track {
                 send_report(subscription, &self.layers, now, wire);
             }
             if is_first {
+                self.reports_at = arrived;
                 events.push_back(Event::SubscriptionStarted {
                     peer,
                     track: self.sid.clone(),
                 });
             }
         }
+        let overdue_at = arrived.map(|at| at + REPORT_GRACE);
+        self.reports_at = self.reports_at.into_iter().chain(overdue_at).min();
         self.resume = None;
         self.pending.clear();
         true
     }
 
+    /// Makes the next tick look for due sender reports.
+    pub const fn report_soon(&mut self, now: Instant) {
+        self.reports_at = Some(now);
+    }
+
     /// Sends each subscription's first RTCP sender report, and any overdue ones. All other sender
     /// reports are sent together with a media frame.
     pub fn send_overdue_reports<W: Wire>(&mut self, now: Instant, wire: &mut W) {
+        if self.reports_at.is_none_or(|at| now < at) {
+            return;
+        }
+        self.reports_at = None;
+        if self.layers.iter().all(|layer| layer.stream.clock.is_none()) {
+            return;
+        }
         for subscription in &mut self.subscriptions {
-            if subscription
-                .report_at
-                .is_none_or(|at| at + REPORT_GRACE <= now)
-            {
+            let overdue_at = |one: &Subscription| one.report_at.map(|at| at + REPORT_GRACE);
+            if overdue_at(subscription).is_none_or(|at| at <= now) {
                 send_report(subscription, &self.layers, now, wire);
             }
+            let next = overdue_at(subscription).filter(|at| now < *at);
+            self.reports_at = self.reports_at.into_iter().chain(next).min();
         }
     }
 
@@ -596,11 +643,16 @@ impl Track {
     /// Returns a bitmask of the layers that local subscribers or downstream nodes need.
     #[must_use]
     pub fn needed_layers(&self) -> u8 {
-        let local = self
-            .subscriptions
-            .iter()
-            .filter(|subscription| subscription.is_active() || subscription.is_connecting())
-            .fold(0, |bits, subscription| bits | subscription.layers());
+        let all = (1 << self.layers.len()) - 1;
+        let mut local = 0;
+        for one in &self.subscriptions {
+            if one.layers() & !local != 0 && (one.is_active() || one.is_connecting()) {
+                local |= one.layers();
+            }
+            if local == all {
+                break;
+            }
+        }
         self.outbound
             .iter()
             .fold(local, |bits, outbound| bits | outbound.layers)

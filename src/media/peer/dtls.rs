@@ -1,13 +1,15 @@
-//! DTLS 1.2 on top of rtc-dtls (RFC 6347, RFC 5764, RFC 8842). The node is the DTLS server, unless
-//! the client chooses `a=setup:passive` or the node takes the client role (see `active`).
+//! DTLS 1.2 (RFC 6347, RFC 5764, RFC 8842). The node is the DTLS server, unless
+//! the client chooses `a=setup:passive` or the node takes the client role.
 //!
-//! The transport passes in datagrams and polls for datagrams and events. This wrapper adds:
-//! - record validation and handshake reassembly (`record`);
+//! The transport passes in datagrams and polls for datagrams and events. The parts are:
+//! - record validation and handshake reassembly (`record`), and record protection (`cipher`);
 //! - retransmission timers (`flight`);
-//! - a server handshake without cookie exchange (`passive`).
+//! - a server handshake without cookie exchange (`passive`);
+//! - a client handshake, which rtc-dtls runs (`active`).
 
 mod active;
 mod certificate;
+mod cipher;
 mod flight;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
@@ -28,9 +30,6 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use rtc_dtls::endpoint::{Endpoint, EndpointEvent};
 use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
-use rtc_dtls::state::State;
-use rtc_shared::TransportProtocol;
-use rtc_shared::error::Error;
 
 pub use certificate::{Certificate, CertificateError, Fingerprint};
 #[cfg(feature = "fuzzing")]
@@ -38,13 +37,14 @@ pub use fuzz::check_handshake;
 pub use snapshot::DtlsSnapshot;
 
 use active::{Unconfirmed, drain_transmits};
+use cipher::Cipher;
 use flight::Flight;
 use passive::Passive;
 use record::{ContentType, Reassembly, Record};
 
 use crate::contain::contain;
 use crate::discard::Discard;
-use crate::peer::srtp::{self, Profile, SrtpReceiver, SrtpSender};
+use crate::peer::srtp::{SrtpReceiver, SrtpSender};
 
 /// A fixed dummy address that rtc-dtls sees instead of the client's real address, which may change.
 /// Each connection has its own rtc-dtls endpoint, so the address need not be unique.
@@ -66,6 +66,10 @@ const SRTP_PROFILES: [SrtpProtectionProfile; 2] = [
 ];
 /// Exporter label for SRTP keying material (RFC 5764 §4.2).
 const EXPORTER_LABEL: &str = "EXTRACTOR-dtls_srtp";
+
+/// The level of an alert that ends a connection, and the whole close_notify alert (RFC 5246 §7.2).
+const FATAL: u8 = 2;
+const CLOSE_NOTIFY: [u8; 2] = [1, 0];
 
 const WRONG_FINGERPRINT: &str = "the client's certificate does not match its SDP fingerprint";
 
@@ -92,9 +96,9 @@ enum Phase {
     /// The handshake is in progress, and the node is the DTLS client.
     Connecting(Box<Endpoint>),
     /// Handshake done, but the client's fingerprint is not known or not checked yet.
-    Unverified(Box<Endpoint>),
+    Unverified,
     /// Established and verified.
-    Connected(Box<Endpoint>),
+    Connected,
     /// Closed or failed.
     Closed,
 }
@@ -113,7 +117,7 @@ pub(super) struct Dtls {
     pub(super) has_last_flight_timer: bool,
     /// Whether this node is the DTLS client.
     is_active: bool,
-    /// Whether the DTLS client role offers only AES-GCM, and sends with its Finished (RFC 7918).
+    /// Whether the DTLS client role offers only AES-GCM for SRTP, and sends with its Finished (RFC 7918).
     pub(super) has_false_start: bool,
     unconfirmed: Option<Box<Unconfirmed>>,
     /// Sequence counter for the plaintext records passed to rtc-dtls.
@@ -128,6 +132,8 @@ pub(super) struct Dtls {
     handshake_deadline: Option<Instant>,
     /// Snapshot of the established DTLS session, exported for takeover.
     session: Option<DtlsSnapshot>,
+    /// Set from the node's Finished until the connection ends.
+    cipher: Option<Box<Cipher>>,
     /// Sequence number of the next encrypted record to send.
     sequence: u64,
     /// The first sequence number that another home may use.
@@ -156,6 +162,7 @@ impl Dtls {
             unverified_data: Vec::new(),
             handshake_deadline: None,
             session: None,
+            cipher: None,
             sequence: 0,
             sequence_end: snapshot::RECORDS_PER_HOME,
             transmits: VecDeque::new(),
@@ -166,15 +173,21 @@ impl Dtls {
     /// Restores a DTLS session from another node's snapshot. Skips `skip` record sequence numbers,
     /// because that node may have used them and the client rejects replays.
     pub(super) fn import(
-        now: Instant,
         certificate: Arc<Certificate>,
         snapshot: &DtlsSnapshot,
         skip: u32,
     ) -> Result<Self, Discard> {
         let session = snapshot.skip(skip);
-        let endpoint = endpoint_for(now, &certificate, &session)?;
+        if session.sequence() >= snapshot::SEQUENCE_MAX {
+            return Err(Discard::LimitReached);
+        }
         let mut this = Self::new(certificate);
-        this.phase = Phase::Connected(endpoint);
+        this.cipher = Some(
+            session
+                .cipher(session.is_active())
+                .ok_or(Discard::Malformed)?,
+        );
+        this.phase = Phase::Connected;
         this.fingerprint = Some(session.client());
         this.is_active = session.is_active();
         this.sequence = session.sequence();
@@ -198,30 +211,14 @@ impl Dtls {
 
     /// Derives the SRTP contexts. Returns `None` without verified keys, or if SRTP was not negotiated.
     pub(super) fn srtp(&self) -> Option<(SrtpSender, SrtpReceiver)> {
-        let endpoint = match &self.phase {
-            Phase::Connected(endpoint) => endpoint,
-            Phase::Connecting(endpoint) if self.is_unconfirmed() => endpoint,
-            _ => return None,
-        };
-        let state = endpoint.get_connection_state(PEER)?;
-        let profile = match state.srtp_protection_profile() {
-            SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm => Profile::Aes128Gcm,
-            SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80 => Profile::Aes128CmSha1_80,
-            _ => return None,
-        };
-        let len = profile.material_len();
-        let material = state
-            .export_keying_material(EXPORTER_LABEL, &[], len)
-            .ok()?;
-        if state.is_client() {
-            srtp::client_contexts(profile, material.as_ref())
-        } else {
-            srtp::server_contexts(profile, material.as_ref())
+        match &self.phase {
+            Phase::Connected => self.session.as_ref()?.srtp(),
+            _ => self.unconfirmed.as_ref()?.session.srtp(),
         }
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        matches!(self.phase, Phase::Connected(_))
+        matches!(self.phase, Phase::Connected)
     }
 
     /// Whether the handshake has ever completed.
@@ -230,9 +227,9 @@ impl Dtls {
     }
 
     /// Sets the fingerprint from the client's SDP. The DTLS client role needs it before its handshake.
-    pub(super) fn set_fingerprint(&mut self, now: Instant, fingerprint: Fingerprint) {
+    pub(super) fn set_fingerprint(&mut self, fingerprint: Fingerprint) {
         self.fingerprint = Some(fingerprint);
-        self.verify(now);
+        self.verify();
     }
 
     /// Notes a valid ICE check, which lets the timer retransmit the current flight again.
@@ -265,7 +262,7 @@ impl Dtls {
 
     /// Handles one DTLS record. Returns true if the record is a handshake retransmission.
     fn handle_record(&mut self, now: Instant, record: &Record<'_>) -> Result<bool, Discard> {
-        let established = matches!(self.phase, Phase::Unverified(_) | Phase::Connected(_));
+        let established = matches!(self.phase, Phase::Unverified | Phase::Connected);
         match (record.epoch, record.content) {
             // Plaintext records after the handshake are stale or forged, so do not process them. A
             // handshake record may mean that the client missed our last flight, so report it as a
@@ -326,7 +323,7 @@ impl Dtls {
                 self.send_flight(now, flight);
             }
             Phase::Accepting(passive) => {
-                guarded(|| passive.handle_message(&self.certificate, message))?;
+                guarded(|| passive.handle_message(message))?;
                 self.retry_early_records(now);
             }
             _ => {}
@@ -334,7 +331,7 @@ impl Dtls {
         Ok(())
     }
 
-    /// Passes an encrypted record to rtc-dtls, or to the server handshake while it is in progress.
+    /// Handles an encrypted record, or passes it to the handshake while that is in progress.
     fn handle_encrypted(&mut self, now: Instant, record: &Record<'_>) -> Result<(), Discard> {
         let is_handshake = record.content == ContentType::Handshake;
         let passive = match &mut self.phase {
@@ -350,23 +347,47 @@ impl Dtls {
                 return Ok(());
             }
             // A buffered duplicate of the client's Finished.
-            Phase::Unverified(_) | Phase::Connected(_) if is_handshake => return Ok(()),
+            Phase::Unverified | Phase::Connected if is_handshake => return Ok(()),
+            Phase::Unverified | Phase::Connected => return self.handle_established(record),
             _ => return self.feed(now, record.bytes),
         };
-        let Ok(decrypted) = contain("dtls", || passive.decrypt(record.bytes)) else {
-            return Err(self.refuse(passive::INTERNAL));
-        };
-        let Some(finished) = decrypted? else {
+        let Some(finished) = passive.decrypt(record)? else {
             return Ok(());
         };
-        let (session, flight) =
+        let (session, cipher, flight) =
             guarded(|| passive.finish(&finished)).map_err(|reason| self.refuse(reason))?;
-        let endpoint = endpoint_for(now, &self.certificate, &session);
-        let endpoint = endpoint.map_err(|_| self.refuse(passive::INTERNAL))?;
+        self.cipher = Some(cipher);
         self.send_flight(now, flight);
         self.flight.mark_last(self.has_last_flight_timer);
-        self.establish(now, endpoint, session);
+        self.establish(session);
         self.retry_early_records(now);
+        Ok(())
+    }
+
+    /// Handles application data or an alert after the handshake.
+    fn handle_established(&mut self, record: &Record<'_>) -> Result<(), Discard> {
+        let cipher = self.cipher.as_mut().ok_or(Discard::NotConnected)?;
+        let payload = cipher.open(record)?;
+        match (record.content, &payload[..]) {
+            // Not a failure: clients send close_notify when they leave.
+            (ContentType::Alert, [_, 0]) => {
+                self.close(true);
+                self.events.push_back(DtlsEvent::Closed);
+            }
+            (ContentType::Alert, [FATAL, _]) => self.fail("the client reported a DTLS error"),
+            (ContentType::Alert, _) => return Err(Discard::DtlsRefused),
+            (_, []) => {}
+            _ if self.is_connected() => {
+                // Application data proves that the client has our last flight.
+                self.flight.end();
+                self.events.push_back(DtlsEvent::Data(payload));
+            }
+            // The SDP fingerprint may arrive after the handshake.
+            _ if self.unverified_data.len() < UNVERIFIED_RECORDS_MAX => {
+                self.unverified_data.push(payload)
+            }
+            _ => return Err(Discard::LimitReached),
+        }
         Ok(())
     }
 
@@ -397,11 +418,11 @@ impl Dtls {
     /// Fails the handshake on a fatal plaintext alert. Discards other plaintext alerts.
     fn handle_plain_alert(&mut self, payload: &[u8]) -> Result<bool, Discard> {
         match payload {
-            [2, _] if matches!(self.phase, Phase::Accepting(_) | Phase::Connecting(_)) => {
+            [FATAL, _] if matches!(self.phase, Phase::Accepting(_) | Phase::Connecting(_)) => {
                 self.fail("the client refused the DTLS handshake");
                 Ok(false)
             }
-            [1 | 2, _] => Err(Discard::DtlsRefused),
+            [1 | FATAL, _] => Err(Discard::DtlsRefused),
             _ => Err(Discard::Malformed),
         }
     }
@@ -413,13 +434,10 @@ impl Dtls {
         record::write(content, self.records_in, payload)
     }
 
-    /// Passes one record to rtc-dtls and collects the resulting datagrams and events.
+    /// Passes one record to the client handshake, and collects the resulting datagrams.
     fn feed(&mut self, now: Instant, record: &[u8]) -> Result<(), Discard> {
-        let (endpoint, handshaking) = match &mut self.phase {
-            Phase::Connecting(endpoint) => (endpoint, true),
-            Phase::Unverified(endpoint) | Phase::Connected(endpoint) => (endpoint, false),
-            Phase::Listening | Phase::Accepting(_) => return Err(Discard::DtlsRefused),
-            Phase::Closed => return Err(Discard::NotConnected),
+        let Phase::Connecting(endpoint) = &mut self.phase else {
+            return Err(Discard::DtlsRefused);
         };
         let read = contain("dtls", || {
             endpoint.read(now, PEER, None, BytesMut::from(record))
@@ -432,145 +450,94 @@ impl Dtls {
         if self.unconfirmed.is_some() {
             // The endpoint's record numbers would repeat those of `seal`.
             sent.clear();
-        } else if handshaking && read.is_ok() {
+        } else if read.is_ok() {
             self.take_keys(&sent)
                 .map_err(|reason| self.refuse(reason))?;
         }
-        for datagram in &sent {
-            let after = snapshot::sequence_after(datagram);
-            self.sequence = self.sequence.max(after.unwrap_or(0));
-        }
-        if handshaking && !sent.is_empty() {
+        if !sent.is_empty() {
             self.flight.begin(now, &sent);
         }
         self.transmits.extend(sent);
-        match read {
-            Ok(events) => {
-                for event in events {
-                    self.handle_event(now, event);
+        let Ok(events) = read else {
+            self.fail(active::FAILED);
+            return Ok(());
+        };
+        for event in events {
+            match event {
+                EndpointEvent::HandshakeComplete => self.finish_active(now),
+                EndpointEvent::PeerClosed => {
+                    self.close(false);
+                    self.events.push_back(DtlsEvent::Closed);
                 }
-                Ok(())
+                _ => {}
             }
-            Err(Error::ErrAlertFatalOrClose) if !handshaking => {
-                self.fail("the client reported a DTLS error");
-                Ok(())
-            }
-            Err(_) if handshaking => {
-                self.fail("the DTLS handshake failed");
-                Ok(())
-            }
-            Err(_) => Err(Discard::Malformed),
         }
-    }
-
-    fn handle_event(&mut self, now: Instant, event: EndpointEvent) {
-        match event {
-            EndpointEvent::HandshakeComplete if matches!(self.phase, Phase::Connecting(_)) => {
-                self.finish_active(now);
-            }
-            EndpointEvent::ApplicationData(data) if self.is_connected() => {
-                // Stop retransmitting, because application data proves that the client received our
-                // last flight.
-                self.flight.end();
-                self.events.push_back(DtlsEvent::Data(data.freeze()));
-            }
-            // The SDP fingerprint may arrive after the handshake. Buffer data until then.
-            EndpointEvent::ApplicationData(data)
-                if self.unverified_data.len() < UNVERIFIED_RECORDS_MAX =>
-            {
-                self.unverified_data.push(data.freeze());
-            }
-            // Not a failure: clients send close_notify when they leave.
-            EndpointEvent::PeerClosed => {
-                self.close(now, false);
-                self.events.push_back(DtlsEvent::Closed);
-            }
-            _ => {}
-        }
+        Ok(())
     }
 
     /// Ends a successful handshake in either role.
-    fn establish(&mut self, now: Instant, endpoint: Box<Endpoint>, session: DtlsSnapshot) {
+    fn establish(&mut self, session: DtlsSnapshot) {
         self.reassembly = Reassembly::default();
         self.handshake_deadline = None;
         self.sequence = self.sequence.max(session.sequence());
         self.session = Some(session);
-        self.phase = Phase::Unverified(endpoint);
-        self.verify(now);
+        self.phase = Phase::Unverified;
+        self.verify();
     }
 
     /// Verifies the client's certificate against its SDP fingerprint.
-    fn verify(&mut self, now: Instant) {
-        let (Phase::Unverified(_), Some(expected)) = (&self.phase, self.fingerprint) else {
+    fn verify(&mut self) {
+        let (Phase::Unverified, Some(expected)) = (&self.phase, self.fingerprint) else {
             return;
         };
         if self.session.as_ref().map(DtlsSnapshot::client) != Some(expected) {
-            self.close(now, true);
+            self.close(true);
             self.events.push_back(DtlsEvent::Failed(WRONG_FINGERPRINT));
             return;
         }
-        if let Phase::Unverified(endpoint) = std::mem::replace(&mut self.phase, Phase::Closed) {
-            self.phase = Phase::Connected(endpoint);
-            self.events.push_back(DtlsEvent::Connected);
-            self.events
-                .extend(self.unverified_data.drain(..).map(DtlsEvent::Data));
-        }
+        self.phase = Phase::Connected;
+        self.events.push_back(DtlsEvent::Connected);
+        self.events
+            .extend(self.unverified_data.drain(..).map(DtlsEvent::Data));
     }
 
     fn fail(&mut self, reason: &'static str) {
-        self.phase = Phase::Closed;
-        self.unconfirmed = None;
-        self.flight.end();
-        self.handshake_deadline = None;
+        self.close(false);
         self.events.push_back(DtlsEvent::Failed(reason));
     }
 
+    /// Encrypts the next record. Returns `None` without keys.
+    fn seal(&mut self, content: ContentType, payload: &[u8]) -> Option<Bytes> {
+        let record = self.cipher.as_mut()?.seal(content, self.sequence, payload);
+        self.sequence += 1;
+        record
+    }
+
     /// Encrypts and queues application data. Fails the connection at the end of this home's range of
-    /// record numbers, because a number that is used twice could repeat a nonce.
-    pub(super) fn send(&mut self, now: Instant, data: &[u8]) -> Result<(), Discard> {
-        if self.is_in_false_start() {
-            let record = self.seal(ContentType::ApplicationData, data);
-            self.transmits.extend(record.map(Bytes::from));
-            return Ok(());
-        }
-        let Phase::Connected(endpoint) = &mut self.phase else {
+    /// record numbers, because the client would take the next home's records for replays.
+    pub(super) fn send(&mut self, data: &[u8]) -> Result<(), Discard> {
+        if !self.is_connected() && !self.is_in_false_start() {
             return Err(Discard::NotConnected);
-        };
+        }
         // Keep one number for close_notify.
         if self.sequence + 1 >= self.sequence_end {
             self.fail("the DTLS record numbers are exhausted");
             return Err(Discard::LimitReached);
         }
-        endpoint
-            .write(now, PEER, data)
-            .map_err(|_| Discard::NotConnected)?;
-        while let Some(transmit) = endpoint.poll_transmit() {
-            let datagram = transmit.message.freeze();
-            let after = snapshot::sequence_after(&datagram);
-            self.sequence = self.sequence.max(after.unwrap_or(0));
-            self.transmits.push_back(datagram);
-        }
+        let record = self.seal(ContentType::ApplicationData, data);
+        self.transmits
+            .push_back(record.ok_or(Discard::LimitReached)?);
         Ok(())
     }
 
     /// Closes the connection. Sends close_notify if `alert` is set; a takeover closes silently.
-    pub(super) fn close(&mut self, now: Instant, alert: bool) {
-        const CLOSE_NOTIFY: [u8; 2] = [1, 0];
-        let phase = std::mem::replace(&mut self.phase, Phase::Closed);
+    pub(super) fn close(&mut self, alert: bool) {
         if alert && let Some(record) = self.seal(ContentType::Alert, &CLOSE_NOTIFY) {
-            self.transmits.push_back(record.into());
+            self.transmits.push_back(record);
         }
-        if self.unconfirmed.take().is_none()
-            && let Phase::Connecting(mut endpoint)
-            | Phase::Unverified(mut endpoint)
-            | Phase::Connected(mut endpoint) = phase
-            && alert
-            && endpoint.close(now).is_ok()
-        {
-            while let Some(transmit) = endpoint.poll_transmit() {
-                self.transmits.push_back(transmit.message.freeze());
-            }
-        }
+        self.phase = Phase::Closed;
+        self.cipher = None;
+        self.unconfirmed = None;
         self.flight.end();
         self.handshake_deadline = None;
     }
@@ -614,27 +581,4 @@ impl Dtls {
 /// Runs a step of the server handshake, and turns a library's panic into a failure.
 fn guarded<T>(step: impl FnOnce() -> Result<T, &'static str>) -> Result<T, &'static str> {
     contain("dtls", step).unwrap_or(Err(passive::INTERNAL))
-}
-
-/// Creates the rtc-dtls endpoint that protects the records of an established session.
-fn endpoint_for(
-    now: Instant,
-    certificate: &Certificate,
-    session: &DtlsSnapshot,
-) -> Result<Box<Endpoint>, Discard> {
-    let bytes = session.write().ok_or(Discard::LimitReached)?;
-    let mut state = State::new(certificate.provider(), session.is_active());
-    let restored = contain("dtls", || {
-        state.unmarshal_binary(&bytes).is_ok().then_some(state)
-    });
-    let state = restored
-        .map_err(|_| Discard::DtlsRefused)?
-        .ok_or(Discard::Malformed)?;
-
-    let mut endpoint = Endpoint::new(PEER, TransportProtocol::UDP, None);
-    let config = certificate.config(false);
-    endpoint
-        .connect(now, PEER, config, Some(state))
-        .map_err(|_| Discard::Malformed)?;
-    Ok(Box::new(endpoint))
 }

@@ -12,18 +12,22 @@
 mod answer;
 mod choice;
 mod offer;
+mod pace;
 mod publish;
 mod restore;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::TrackSid;
+use flotilla_model::limit::RECEIVED_TRACKS_MAX;
 use flotilla_model::media::Quirks;
 use flotilla_model::track::Kind;
+use indexmap::IndexMap;
 use rand::{Rng, RngExt};
 
 use crate::id::PeerRole;
+use crate::index::IdSet;
 use crate::parameters::{ExtensionIds, ReceiveSection, SendSection};
 use crate::peer::dtls::Fingerprint;
 use crate::peer::sdp::codec::{self, Accepted, Format};
@@ -31,20 +35,15 @@ use crate::peer::sdp::extension::Extension;
 use crate::peer::sdp::{Direction, Media, Msid, ParseError, Setup};
 
 pub use answer::Offer;
+pub use pace::FEW_TRACKS;
 pub use restore::server_fingerprint;
 
+use pace::{OFFER_INTERVAL_MIN, Pace};
 use publish::{Publication, Receive};
 
 /// Delay that batches changes into one negotiation. A higher value saves round trips but delays the
 /// first frame.
 const DEBOUNCE: Duration = Duration::from_millis(10);
-/// Minimum interval between offers that change tracks, as in LiveKit. A lower value speeds up mass
-/// joins, but makes clients process overlapping offers.
-const OFFER_INTERVAL_MIN: Duration = Duration::from_millis(150);
-/// Delay before a freed media section is reused, unless the section limit is reached. Pion-based
-/// clients stop the old track's receiver only some time after answering. A higher value lengthens
-/// the SDP when tracks change quickly.
-const REUSE_DELAY: Duration = Duration::from_secs(3);
 /// Timeout for the client to offer the requested media sections in single peer connection mode. The
 /// request is then repeated.
 const SECTIONS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -244,8 +243,10 @@ struct Subscription {
 pub struct Limits {
     /// Maximum number of media sections, dead ones included.
     pub sections_max: usize,
-    /// Maximum number of tracks. Published and subscribed tracks are counted separately.
+    /// Maximum number of published tracks.
     pub tracks_max: usize,
+    /// Maximum number of subscribed tracks.
+    pub subscriptions_max: usize,
     /// The formats that may be negotiated.
     pub formats: codec::FormatSet,
 }
@@ -255,6 +256,7 @@ impl Default for Limits {
         Self {
             sections_max: crate::peer::sdp::SECTIONS_MAX,
             tracks_max: 250,
+            subscriptions_max: RECEIVED_TRACKS_MAX,
             formats: codec::FormatSet::ALL,
         }
     }
@@ -276,15 +278,14 @@ pub struct Negotiation {
     session: u64,
     version: u64,
     sections: Vec<Section>,
+    /// The index of the section that each track was last assigned to. The assignment may have ended.
+    positions: HashMap<TrackSid, usize>,
     published: BTreeMap<TrackSid, Publication>,
-    subscriptions: Vec<Subscription>,
+    subscriptions: IndexMap<TrackSid, Subscription>,
     remote: Option<Remote>,
     /// The node's `a=sctp-init`. Every answer repeats it, because another value would ask for a new association.
     sctp_init: Option<String>,
-    /// Earliest time for the next offer that changes tracks.
-    paced_until: Option<Instant>,
-    /// Mids of recently freed sections, each with the time at which it may be reused.
-    reusable_at: Vec<(String, Instant)>,
+    pace: Pace,
     /// The client understands one- and two-byte header extensions in one stream (RFC 8285 §6).
     allows_mixed: bool,
     /// The first mid in the BUNDLE group of the client's offer. After a section was recycled, it may not
@@ -295,6 +296,9 @@ pub struct Negotiation {
     /// When to negotiate the pending changes.
     negotiate_at: Option<Instant>,
     requested: Option<SectionRequest>,
+    /// The audio and video sections requested since the client's last offer. A client adds the
+    /// sections of each request, so a repeated one must omit these.
+    unoffered: [usize; 2],
     next_offer: u32,
     outstanding: Option<offer::Outstanding>,
     /// Deadline for matching published tracks to media sections by msid. After the deadline,
@@ -307,6 +311,8 @@ pub struct Negotiation {
     resubscribe_deadline: Option<Instant>,
     /// SSRCs that a previous home used with this connection's SRTP keys.
     reserved_ssrcs: Vec<u32>,
+    /// Those and the SSRCs of all sections, while tracks are being assigned.
+    used_ssrcs: IdSet<u32>,
     /// The subscribed tracks that get new SSRCs in the next description.
     needs_new_ssrcs: Vec<TrackSid>,
     quirks: Quirks,
@@ -326,23 +332,25 @@ impl Negotiation {
             session: rng.random_range(1..=i64::MAX.unsigned_abs()),
             version: 0,
             sections: Vec::new(),
+            positions: HashMap::new(),
             published: BTreeMap::new(),
-            subscriptions: Vec::new(),
+            subscriptions: IndexMap::new(),
             remote: None,
             sctp_init: None,
-            paced_until: None,
-            reusable_at: Vec::new(),
+            pace: Pace::default(),
             allows_mixed: role == PeerRole::Subscriber,
             bundle_tag: None,
             requested_sections_max: 0,
             negotiate_at: None,
             requested: None,
+            unoffered: [0; 2],
             next_offer: rng.random_range(1..=256),
             outstanding: None,
             bind_at: None,
             awaiting_resume: false,
             resubscribe_deadline: None,
             reserved_ssrcs: Vec::new(),
+            used_ssrcs: IdSet::default(),
             needs_new_ssrcs: Vec::new(),
             quirks: Quirks::default(),
             missing_codecs: Vec::new(),
@@ -371,42 +379,40 @@ impl Negotiation {
         formats: impl Into<Formats>,
     ) -> bool {
         let formats = formats.into();
-        if let Some(sub) = self
-            .subscriptions
-            .iter_mut()
-            .find(|sub| sub.track == *track)
-        {
+        if let Some(sub) = self.subscriptions.get_mut(track) {
             stream.clone_into(&mut sub.stream);
             // Offer a rejected track again only if its codec changed.
             sub.refused &= !sub.set_formats(formats);
             // Overwrite the media kind, because after a takeover it was inferred from the restored
             // SDP and may be wrong.
             sub.kind = kind;
-        } else if self.subscriptions.len() < self.limits.tracks_max {
-            self.subscriptions.push(Subscription {
-                track: track.clone(),
-                stream: stream.to_owned(),
-                kind,
-                formats,
-                format: formats.primary,
-                is_stereo: false,
-                refused: false,
-            });
+        } else if self.subscriptions.len() < self.limits.subscriptions_max {
+            self.subscriptions.insert(
+                track.clone(),
+                Subscription {
+                    track: track.clone(),
+                    stream: stream.to_owned(),
+                    kind,
+                    formats,
+                    format: formats.primary,
+                    is_stereo: false,
+                    refused: false,
+                },
+            );
         } else {
             return false;
         }
-        for section in &mut self.sections {
-            if section.media.kind() != Some(kind)
-                && matches!(&section.slot, Slot::Bound(assignment) if assignment.track == *track)
-            {
-                section.slot = Slot::Draining;
-            }
+        let position = self.position_of(track);
+        if let Some(section) = position.map(|position| &mut self.sections[position])
+            && section.media.kind() != Some(kind)
+        {
+            section.slot = Slot::Draining;
         }
         if self.quirks.has_no_signalling && !self.is_assigned(track) {
             self.replace_ended_track(track, kind);
         }
-        self.check_codecs(now);
-        if self.pending().any(|sub| sub.track == *track) {
+        self.check_codec_of(now, track);
+        if !self.subscriptions[track].refused && !self.is_assigned(track) {
             self.schedule_negotiation(now);
         }
         true
@@ -414,14 +420,13 @@ impl Negotiation {
 
     /// Gives `track` the section and the SSRCs of an unsubscribed track, without a negotiation.
     fn replace_ended_track(&mut self, track: &TrackSid, kind: Kind) {
-        for section in &mut self.sections {
+        for (position, section) in self.sections.iter_mut().enumerate() {
             if section.media.kind() == Some(kind)
                 && let Slot::Bound(assignment) = &mut section.slot
-                && self
-                    .subscriptions
-                    .iter()
-                    .all(|sub| sub.track != assignment.track)
+                && !self.subscriptions.contains_key(&assignment.track)
             {
+                self.positions.remove(&assignment.track);
+                self.positions.insert(track.clone(), position);
                 assignment.track = track.clone();
                 return;
             }
@@ -430,11 +435,7 @@ impl Negotiation {
 
     /// Sets whether a subscribed track is stereo. Takes effect in the next description.
     pub fn set_stereo(&mut self, track: &TrackSid, is_stereo: bool) {
-        if let Some(sub) = self
-            .subscriptions
-            .iter_mut()
-            .find(|sub| sub.track == *track)
-        {
+        if let Some(sub) = self.subscriptions.get_mut(track) {
             sub.is_stereo = is_stereo;
         }
     }
@@ -442,11 +443,7 @@ impl Negotiation {
     /// Sets a subscribed track's codecs and returns whether they changed. Usually needs no
     /// renegotiation, because sections list all codecs that the client supports.
     pub fn set_formats(&mut self, now: Instant, track: &TrackSid, formats: Formats) -> bool {
-        let Some(sub) = self
-            .subscriptions
-            .iter_mut()
-            .find(|sub| sub.track == *track)
-        else {
+        let Some(sub) = self.subscriptions.get_mut(track) else {
             return false;
         };
         if !sub.set_formats(formats) {
@@ -455,25 +452,19 @@ impl Negotiation {
         if std::mem::take(&mut sub.refused) {
             self.schedule_negotiation(now);
         }
-        self.check_codecs(now);
+        self.check_codec_of(now, track);
         true
     }
 
     /// Removes a subscription and schedules a negotiation that frees its media section.
     pub fn unsubscribe(&mut self, now: Instant, track: &TrackSid) {
-        self.subscriptions.retain(|sub| sub.track != *track);
+        self.subscriptions.shift_remove(track);
         // The section keeps its SSRCs for the next track, because this client cannot negotiate.
         if self.quirks.has_no_signalling {
             return;
         }
-        let mut is_sent = false;
-        for section in &mut self.sections {
-            if matches!(&section.slot, Slot::Bound(assignment) if assignment.track == *track) {
-                section.slot = Slot::Draining;
-                is_sent = true;
-            }
-        }
-        if is_sent {
+        if let Some(position) = self.position_of(track) {
+            self.sections[position].slot = Slot::Draining;
             self.schedule_negotiation(now);
         }
     }
@@ -483,7 +474,9 @@ impl Negotiation {
         if !self.needs_new_ssrcs.contains(track) {
             self.needs_new_ssrcs.push(track.clone());
         }
-        self.schedule_negotiation(now);
+        // The track is silent until then.
+        let at = self.negotiate_at.unwrap_or(now + DEBOUNCE);
+        self.negotiate_at = Some(at.min(now + OFFER_INTERVAL_MIN));
     }
 
     /// Returns the index and the MID of the media section that has the transport.
@@ -540,17 +533,8 @@ impl Negotiation {
 
     /// When to call [`Self::poll_due`] next.
     pub fn deadline(&self) -> Option<Instant> {
-        let negotiate_at = match self.role {
-            _ if self.awaiting_resume => None,
-            // Wait until the outstanding offer is answered or times out.
-            PeerRole::Subscriber if self.outstanding.is_some() => None,
-            // Do not request media sections before the client's first offer, or while another
-            // request is pending.
-            PeerRole::Single if self.requested.is_some() || self.sections.is_empty() => None,
-            _ => self.negotiate_at,
-        };
         [
-            negotiate_at,
+            self.next_negotiation(),
             self.unsupported.front().map(|(since, _)| *since),
             self.bind_at,
             self.resubscribe_deadline,
@@ -560,6 +544,42 @@ impl Negotiation {
         .into_iter()
         .flatten()
         .min()
+    }
+
+    fn next_negotiation(&self) -> Option<Instant> {
+        match self.role {
+            _ if self.awaiting_resume => None,
+            // Wait until the outstanding offer is answered or times out.
+            PeerRole::Subscriber if self.outstanding.is_some() => None,
+            // Do not request media sections before the client's first offer, or while another
+            // request is pending.
+            PeerRole::Single if self.requested.is_some() || self.sections.is_empty() => None,
+            _ => self.negotiate_at,
+        }
+    }
+
+    /// Returns the number of subscribed tracks, if many are due to be negotiated and may wait for other
+    /// connections. A client's first tracks, an ICE restart and new SSRCs do not wait.
+    #[must_use]
+    pub fn large_change(&self, now: Instant) -> Option<usize> {
+        let tracks = self.subscriptions.len();
+        let is_urgent =
+            self.pace.is_urgent || self.positions.is_empty() || !self.needs_new_ssrcs.is_empty();
+        let is_due = self.next_negotiation().is_some_and(|at| at <= now);
+        (tracks > FEW_TRACKS && is_due && !is_urgent).then_some(tracks)
+    }
+
+    /// Postpones the change that is due until [`Self::release`].
+    pub fn defer(&mut self, now: Instant) {
+        self.negotiate_at = None;
+        self.pace.deferred_at.get_or_insert(now);
+    }
+
+    /// Makes a deferred change due again, unless a description has included it since.
+    pub fn release(&mut self, now: Instant) {
+        if self.pace.deferred_at.is_some() {
+            self.negotiate_at = Some(now);
+        }
     }
 
     /// Returns the SDP media sections on which the client sends its published tracks.
@@ -578,6 +598,11 @@ impl Negotiation {
             .collect()
     }
 
+    /// Returns the one of [`Self::send_sections`] that carries `track`.
+    pub fn send_section_of(&self, track: &TrackSid) -> Option<SendSection> {
+        self.send_section(&self.sections[self.position_of(track)?])
+    }
+
     fn send_section(&self, section: &Section) -> Option<SendSection> {
         let Slot::Bound(assignment) = &section.slot else {
             return None;
@@ -585,10 +610,7 @@ impl Negotiation {
         if !assignment.is_negotiated {
             return None;
         }
-        let sub = self
-            .subscriptions
-            .iter()
-            .find(|sub| sub.track == assignment.track)?;
+        let sub = self.subscriptions.get(&assignment.track)?;
         let codec = codec::select(&section.codecs, sub.format?)?;
         let extensions = publish::extension_ids(&section.extensions);
         let has_transport_cc = codec.feedback.transport_cc && codec.rtx_pt.is_some();
@@ -617,21 +639,52 @@ impl Negotiation {
 
     /// Schedules a debounced negotiation, unless one is already scheduled.
     fn schedule_negotiation(&mut self, now: Instant) {
-        let at = (now + DEBOUNCE).max(self.paced_until.unwrap_or(now));
+        let at = self.pace.earliest(now + DEBOUNCE);
         self.negotiate_at.get_or_insert(at);
     }
 
     /// Returns the subscriptions that still need an SDP media section.
     fn pending(&self) -> impl Iterator<Item = &Subscription> {
-        self.subscriptions
-            .iter()
-            .filter(|sub| !sub.refused && !self.is_assigned(&sub.track))
+        let all = self.subscriptions.values();
+        all.filter(|sub| !sub.refused && !self.is_assigned(&sub.track))
+    }
+
+    fn position_of(&self, track: &TrackSid) -> Option<usize> {
+        let position = *self.positions.get(track)?;
+        let slot = &self.sections.get(position)?.slot;
+        matches!(slot, Slot::Bound(assignment) if assignment.track == *track).then_some(position)
+    }
+
+    /// Rebuilds [`Self::positions`], without the ended assignments.
+    fn index_sections(&mut self) {
+        self.positions.clear();
+        for (position, section) in self.sections.iter().enumerate() {
+            if let Slot::Bound(assignment) = &section.slot {
+                self.positions.insert(assignment.track.clone(), position);
+            }
+        }
+    }
+
+    /// Assigns the section at `position` to a track, with new SSRCs.
+    fn bind_section(
+        &mut self,
+        position: usize,
+        track: TrackSid,
+        stream: String,
+        rng: &mut impl Rng,
+    ) {
+        self.positions.insert(track.clone(), position);
+        self.sections[position].slot = Slot::Bound(Assignment {
+            track,
+            stream,
+            ssrc: self.fresh_ssrc(rng),
+            rtx_ssrc: self.fresh_ssrc(rng),
+            is_negotiated: false,
+        });
     }
 
     fn is_assigned(&self, track: &TrackSid) -> bool {
-        self.sections.iter().any(
-            |section| matches!(&section.slot, Slot::Bound(assignment) if assignment.track == *track),
-        )
+        self.position_of(track).is_some()
     }
 
     fn is_draining(&self) -> bool {
@@ -644,77 +697,74 @@ impl Negotiation {
     /// that have been free the longest. This order gives the client time to remove a section's
     /// previous track.
     fn assign(&mut self, rng: &mut impl Rng) {
+        self.collect_ssrcs();
+        if self.positions.len() > 2 * self.sections.len() {
+            self.index_sections();
+        }
         for track in std::mem::take(&mut self.needs_new_ssrcs) {
-            let ssrcs = (self.fresh_ssrc(rng), self.fresh_ssrc(rng));
-            for section in &mut self.sections {
-                if let Slot::Bound(assignment) = &mut section.slot
-                    && assignment.track == track
-                {
-                    (assignment.ssrc, assignment.rtx_ssrc) = ssrcs;
-                    assignment.is_negotiated = false;
-                }
+            if let Some(position) = self.position_of(&track)
+                && let Slot::Bound(assignment) = &self.sections[position].slot
+            {
+                self.bind_section(position, track, assignment.stream.clone(), rng);
             }
         }
-        let pending: Vec<usize> = (0..self.subscriptions.len())
-            .filter(|index| {
-                let sub = &self.subscriptions[*index];
-                !sub.refused && !self.is_assigned(&sub.track)
-            })
-            .collect();
-        for index in pending {
-            let sub = &self.subscriptions[index];
-            let free = self
-                .sections
-                .iter()
-                .enumerate()
-                .filter_map(|(position, section)| match section.slot {
-                    Slot::Free { since }
-                        if section.can_carry(sub)
-                            && !self.avoids_reuse(&section.mid, since, sub) =>
-                    {
-                        Some((since, position))
-                    }
-                    _ => None,
-                });
-            if let Some((_, position)) = free.min() {
-                let ssrc = self.fresh_ssrc(rng);
-                let rtx_ssrc = self.fresh_ssrc(rng);
-                let sub = &self.subscriptions[index];
-                self.sections[position].slot = Slot::Bound(Assignment {
-                    track: sub.track.clone(),
-                    stream: sub.stream.clone(),
-                    ssrc,
-                    rtx_ssrc,
-                    is_negotiated: false,
-                });
+        let mut free = self.free_sections();
+        if free.is_empty() {
+            return;
+        }
+        for track in Vec::from_iter(self.pending().map(|sub| sub.track.clone())) {
+            let sub = &self.subscriptions[&track];
+            let fitting = free.iter().position(|(since, position)| {
+                !self.avoids_reuse(*since, sub) && self.sections[*position].can_carry(sub)
+            });
+            if let Some((_, position)) = fitting.and_then(|at| free.remove(at)) {
+                self.bind_section(position, track, sub.stream.clone(), rng);
             }
         }
     }
 
-    /// Returns whether to add a media section instead of reusing the free section `mid`. A freed
-    /// section should stay unused for [`REUSE_DELAY`]. Pion clients need a new section, because
-    /// they never restart a stopped receiver. So does a track that shares its stream id.
-    fn avoids_reuse(&self, mid: &str, since: u64, sub: &Subscription) -> bool {
+    /// Returns the `since` and the index of each section that is free for media, in that order.
+    fn free_sections(&self) -> VecDeque<(u64, usize)> {
+        let all = self.sections.iter().enumerate();
+        let mut free = Vec::from_iter(all.filter_map(|(position, section)| match section.slot {
+            Slot::Free { since } if section.only_receives(section.media.kind()?) => {
+                Some((since, position))
+            }
+            _ => None,
+        }));
+        free.sort_unstable();
+        free.into()
+    }
+
+    /// Returns whether to add a media section instead of reusing a free one. Pion clients need a new
+    /// section, because they never restart a stopped receiver. So does a track that shares its stream id.
+    fn avoids_reuse(&self, since: u64, sub: &Subscription) -> bool {
         let needs_new = self.quirks.forgets_codecs || sub.shares_stream();
-        let is_stopped = since > 0 && needs_new && self.role == PeerRole::Subscriber;
-        self.sections.len() < self.limits.sections_max
-            && (is_stopped || self.reusable_at.iter().any(|(freed, _)| freed == mid))
+        since > 0
+            && needs_new
+            && self.role == PeerRole::Subscriber
+            && self.sections.len() < self.limits.sections_max
     }
 
-    /// Returns a random SSRC that no media section uses. The SSRC is not reserved, so two
-    /// consecutive calls collide with probability 2^-32 (see RFC 3550 §8.1).
-    fn fresh_ssrc(&self, rng: &mut impl Rng) -> u32 {
+    /// Keeps the client's SSRCs from [`Self::fresh_ssrc`] (RFC 3550 §8.1), and forgets those of ended assignments.
+    fn collect_ssrcs(&mut self) {
+        self.used_ssrcs.clear();
+        self.used_ssrcs.extend(&self.reserved_ssrcs);
+        for section in &self.sections {
+            if let Slot::Bound(assignment) = &section.slot {
+                self.used_ssrcs
+                    .extend([assignment.ssrc, assignment.rtx_ssrc]);
+            }
+            self.used_ssrcs
+                .extend(section.receive.iter().flat_map(Receive::ssrcs));
+        }
+    }
+
+    /// Returns a random SSRC that is not among [`Self::used_ssrcs`], and adds it.
+    fn fresh_ssrc(&mut self, rng: &mut impl Rng) -> u32 {
         loop {
             let ssrc = rng.random_range(1..u32::MAX);
-            let is_used = self.sections.iter().any(|section| {
-                let sent = matches!(&section.slot, Slot::Bound(assignment)
-                    if assignment.ssrc == ssrc || assignment.rtx_ssrc == ssrc);
-                sent || section
-                    .receive
-                    .as_ref()
-                    .is_some_and(|receive| receive.uses(ssrc))
-            });
-            if !is_used && !self.reserved_ssrcs.contains(&ssrc) {
+            if self.used_ssrcs.insert(ssrc) {
                 return ssrc;
             }
         }

@@ -8,12 +8,13 @@
 
 mod channel;
 mod flow_control;
-mod forward_tsn;
 mod message;
 mod packet;
+mod send;
 mod slow_consumer;
 mod start;
 mod takeover;
+mod undo;
 mod wire;
 
 #[cfg(test)]
@@ -45,14 +46,14 @@ use crate::discard::Discard;
 use crate::lossy::TARGET_LATENCY;
 use channel::{Outgoing, from_label, label};
 use flow_control::FlowControl;
-use forward_tsn::ForwardTsnLimiter;
-use slow_consumer::{ConsumerState, SlowConsumerDetector};
+use slow_consumer::SlowConsumerDetector;
 use start::Start;
 use takeover::delivered::Delivered;
 use takeover::restart::AssociationRestart;
 use takeover::restore::RestoredAssociation;
 use takeover::tracker::AssociationTracker;
 
+pub use takeover::delivered::{MessageNumber, SentMessage, Tracking};
 pub use takeover::hold::{Confirmation, LogUpdate, SackHold, Streams, Unreplicated};
 pub use takeover::log::ReceiveLog;
 pub(super) use takeover::restore::PreviousAssociation;
@@ -153,6 +154,8 @@ pub(super) enum SctpEvent {
     Data(Channel, Bytes, DeliveryToken),
     /// The standbys need this before the next SACK.
     Log(Box<LogUpdate>),
+    /// The standbys need this at once, but nothing waits for them.
+    Sent(SentMessage),
 }
 
 /// The replication and backpressure state of a received message, kept until the message is
@@ -170,9 +173,6 @@ const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))
 /// Maximum number of concurrent association handshakes. A client starts a new handshake if the INIT
 /// ACK is late or if the client lost its state.
 const PENDING_MAX: usize = 3;
-/// How often to check whether this client reads too slowly, while its send queue blocks senders.
-/// SACKs also trigger the check, but a stalled client may send none.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of open channels with application-defined labels per client.
 const CUSTOM_MAX: usize = 256;
 /// The channels that a node sends on, ordered by discriminant.
@@ -207,7 +207,7 @@ pub(super) struct Sctp {
     outgoing: [Outgoing; 3],
     pub(super) hold: SackHold,
     flow_control: FlowControl,
-    forward_tsn: ForwardTsnLimiter,
+    undo: undo::UndoGuard,
     slow_consumer: SlowConsumerDetector,
     /// Time of the next slow-consumer check or window probe.
     check_at: Option<Instant>,
@@ -239,7 +239,7 @@ impl Sctp {
             is_dtls_client: false,
             hold: SackHold::default(),
             flow_control: FlowControl::new(limits.messages_per_second),
-            forward_tsn: ForwardTsnLimiter::default(),
+            undo: undo::UndoGuard::default(),
             slow_consumer: SlowConsumerDetector::new(limits.slow_below_bps),
             check_at: None,
             limits,
@@ -275,7 +275,7 @@ impl Sctp {
         channel: Channel,
         message: Bytes,
     ) -> Result<(), SendError> {
-        self.send_shared(now, channel, message, None)
+        self.send_shared(now, channel, message, None, None)
     }
 
     /// Queues a message. The `share` guard applies backpressure to the message's sender. The guard
@@ -286,12 +286,13 @@ impl Sctp {
         channel: Channel,
         message: Bytes,
         share: Option<Share>,
+        tracking: Option<Tracking>,
     ) -> Result<(), SendError> {
         if message.len() > self.limits.message_bytes_max {
             return Err(SendError::TooLong);
         }
         let queued = match self.outgoing.get_mut(channel as usize) {
-            Some(outgoing) if outgoing.is_reliable() => outgoing.push(message, share),
+            Some(outgoing) if outgoing.is_reliable() => outgoing.push(message, share, tracking),
             Some(outgoing) => outgoing.push_lossy(now, message),
             None => return Err(SendError::NotOpen),
         };
@@ -311,7 +312,9 @@ impl Sctp {
         }
         self.slow_consumer.note_received(&packet);
         self.tracker.note_received(&packet);
-        self.delivered.note_received(&packet);
+        if self.tracker.state().map(|state| state.our_tag) == wire::tag(&packet) {
+            self.delivered.note_received(&packet);
+        }
         if let Some(restored) = &self.restored
             && restored.is_for(&packet)
         {
@@ -328,7 +331,7 @@ impl Sctp {
 
     /// Passes a packet to rtc-sctp.
     fn deliver(&mut self, now: Instant, packet: Bytes) -> Result<(), Discard> {
-        let packet = self.forward_tsn.disable_undo(&packet).unwrap_or(packet);
+        let packet = self.undo.disable_undo(&packet).unwrap_or(packet);
         let endpoint = &mut self.endpoint;
         let handled = contain("sctp", || endpoint.handle(now, PEER, None, packet));
         let Ok(handled) = handled else {
@@ -523,7 +526,7 @@ impl Sctp {
         self.abandon_restored();
         self.hold.reset(None);
         self.flow_control.clear();
-        self.forward_tsn = ForwardTsnLimiter::default();
+        self.undo = undo::UndoGuard::default();
         self.current = Some(session);
         match restarted_channels {
             None => self.open_channels(now),
@@ -562,13 +565,16 @@ impl Sctp {
     /// Queues an association's outgoing packets. After a takeover, their TSNs are translated. A
     /// SACK may be delayed until its data is replicated, or to slow the client down.
     fn transmit(&mut self, now: Instant, handle: AssociationHandle, packets: &mut Vec<Bytes>) {
-        packets.retain(|packet| self.forward_tsn.allows(now, packet));
+        packets
+            .iter()
+            .for_each(|packet| self.undo.note_sent(packet));
         for packet in packets.drain(..) {
             let packet = match &mut self.restored {
                 Some(restored) if restored.handle() == handle => restored.translate(now, &packet),
                 _ => Some(packet),
             };
             if let Some(packet) = packet {
+                self.track_sent(&packet);
                 self.transmit_or_hold(now, packet);
             }
         }
@@ -778,73 +784,6 @@ impl Sctp {
             .is_some_and(Outgoing::confirm)
         {
             self.events.push_back(SctpEvent::Open(channel));
-        }
-    }
-
-    /// Moves queued messages into rtc-sctp, up to each stream's buffer limit.
-    fn flush_queues(&mut self, now: Instant, association: &mut Association) {
-        for outgoing in &mut self.outgoing {
-            let Some(id) = outgoing.stream() else {
-                continue;
-            };
-            // A client that never opens the channel wants no messages, and may stay.
-            if outgoing.take_overrun() {
-                self.events.push_back(SctpEvent::Overrun);
-            }
-            let Ok(mut stream) = association.stream(id) else {
-                outgoing.close();
-                continue;
-            };
-            while let Ok(buffered) = stream.buffered_amount() {
-                let next = if outgoing.is_reliable() {
-                    let consumer = &mut self.slow_consumer;
-                    let fits = |len: &usize| {
-                        buffered < consumer.buffer_limit(now)
-                            && consumer.has_room(now, buffered, *len)
-                    };
-                    outgoing
-                        .next_len()
-                        .filter(fits)
-                        .and_then(|_| outgoing.pop())
-                } else {
-                    outgoing.pop_lossy(now, buffered)
-                };
-                let Some(message) = next else {
-                    break;
-                };
-                let written = if message.is_empty() {
-                    stream.write_chunk_with_ppi(now, &Bytes::from_static(&[0]), Ppi::BinaryEmpty)
-                } else {
-                    stream.write_chunk_with_ppi(now, &message, Ppi::Binary)
-                };
-                if written.is_err() {
-                    outgoing.close();
-                    break;
-                }
-                if outgoing.is_reliable() {
-                    self.delivered.note_written(message);
-                }
-            }
-            if !outgoing.is_reliable() {
-                continue;
-            }
-            let buffered = stream.buffered_amount().unwrap_or_default() as u64;
-            self.delivered.note_buffered(buffered as usize);
-            let acked = outgoing.written().saturating_sub(buffered);
-            self.slow_consumer
-                .note(now, acked, outgoing.is_waiting(), buffered == 0);
-            match self.slow_consumer.classify(now) {
-                ConsumerState::Steady => {}
-                ConsumerState::Unresponsive => outgoing.release_senders(),
-                ConsumerState::Slow => outgoing.skip(),
-            }
-            let check_at = outgoing.has_senders_waiting().then(|| now + CHECK_INTERVAL);
-            let probe_at = if outgoing.is_waiting() {
-                self.slow_consumer.deadline()
-            } else {
-                None
-            };
-            self.check_at = check_at.into_iter().chain(probe_at).min();
         }
     }
 

@@ -10,6 +10,9 @@ pub mod extension;
 pub mod parse;
 pub mod write;
 
+use std::sync::Arc;
+
+use flotilla_model::limit::RECEIVED_TRACKS_MAX;
 use flotilla_model::track::Kind;
 
 use crate::peer::dtls::Fingerprint;
@@ -17,11 +20,11 @@ use crate::peer::dtls::Fingerprint;
 pub use parse::{ParseError, parse};
 
 /// Maximum description length in bytes. A browser writes about 4.5 kB per video section.
-pub const BYTES_MAX: usize = 2 << 20;
+pub const BYTES_MAX: usize = 8 << 20;
 /// Maximum number of media sections per description. Older SDKs leave a dead one for each ended track.
-pub const SECTIONS_MAX: usize = 1024;
+pub const SECTIONS_MAX: usize = 2048;
 /// Maximum number of them that are neither inactive nor rejected.
-pub const LIVE_SECTIONS_MAX: usize = 256;
+pub const LIVE_SECTIONS_MAX: usize = RECEIVED_TRACKS_MAX + 320;
 /// Maximum line length in bytes. Browsers write up to 150.
 pub const LINE_BYTES_MAX: usize = 2048;
 /// Maximum lines per media section or session part. Chromium writes about 160 per video section.
@@ -289,7 +292,7 @@ pub struct Section {
     /// Transport protocol of the `m=` line.
     pub protocol: String,
     /// Formats of the `m=` line, in order of preference.
-    pub formats: Vec<String>,
+    pub formats: Arc<[String]>,
     /// The media section's identifier, from `a=mid`.
     pub mid: String,
     /// The media direction, from the point of view of the SDP's author.
@@ -297,9 +300,9 @@ pub struct Section {
     /// `a=msid`, the first if there are several.
     pub msid: Option<Msid>,
     /// Payload types with an `a=rtpmap`, in the order of the `m=` line.
-    pub codecs: Vec<Codec>,
+    pub codecs: Arc<[Codec]>,
     /// The RTP header extensions from `a=extmap`.
-    pub extensions: Vec<Extmap>,
+    pub extensions: Arc<[Extmap]>,
     /// The RIDs of the simulcast streams in the `send` direction, in `a=simulcast` order.
     pub rids: Vec<String>,
     /// The declared media SSRCs in order, each with its RTX SSRC.
@@ -307,7 +310,7 @@ pub struct Section {
     /// Whether `a=rtcp-mux` is present.
     pub rtcp_mux: bool,
     /// The ICE and DTLS attributes of this media section.
-    pub transport: TransportAttributes,
+    pub transport: Arc<TransportAttributes>,
     /// The data channels' SCTP port, from `a=sctp-port`.
     pub sctp_port: Option<u16>,
     /// The SCTP INIT chunk in base64, from `a=sctp-init` (draft-hancke-tsvwg-snap).
@@ -374,7 +377,7 @@ impl Description {
             .and_then(|tag| self.section(tag, 0))
             .or_else(|| self.sections.iter().find(|section| !section.is_rejected()));
         let own = tagged
-            .map(|section| section.transport.clone())
+            .map(|section| TransportAttributes::clone(&section.transport))
             .unwrap_or_default();
         TransportAttributes {
             ufrag: own.ufrag.or_else(|| self.transport.ufrag.clone()),

@@ -105,13 +105,13 @@ pub fn encode(snapshot: &impl Encode<()>) -> Vec<u8> {
     minicbor::to_vec(snapshot).expect("writing to a Vec cannot fail")
 }
 
-/// Maximum size in bytes that [`decode`] accepts. It equals the gRPC message size limit.
-const BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size in bytes that [`decode`] accepts. It fits the largest offer and answer.
+pub const BYTES_MAX: usize = 2 * crate::peer::sdp::BYTES_MAX;
 
 /// Decodes the result of [`encode`].
 ///
 /// # Errors
-/// [`Discard::TooLarge`] above 4 MiB. [`Discard::Malformed`] for invalid values or trailing bytes.
+/// [`Discard::TooLarge`] above [`BYTES_MAX`]. [`Discard::Malformed`] for invalid values or trailing bytes.
 pub fn decode<T: for<'b> Decode<'b, ()>>(bytes: &[u8]) -> Result<T, Discard> {
     if bytes.len() > BYTES_MAX {
         return Err(Discard::TooLarge);

@@ -11,7 +11,8 @@ mod index;
 mod tests;
 
 use cipher::{Cipher, SessionKeys};
-use index::{Streams, Window};
+use index::Streams;
+pub(super) use index::Window;
 use minicbor::{Decode, Encode};
 
 use crate::discard::Discard;
@@ -248,7 +249,7 @@ impl SrtpSender {
     /// Returns whether the key has too few SSRCs left for the tracks of one more description.
     #[must_use]
     pub fn is_nearly_exhausted(&self) -> bool {
-        self.ssrc_count() + 1024 > SEND_STREAMS_MAX
+        self.ssrc_count() + 2 * flotilla_model::limit::RECEIVED_TRACKS_MAX > SEND_STREAMS_MAX
     }
 
     /// Blocks SSRCs that a previous home used with this key, to prevent nonce reuse.

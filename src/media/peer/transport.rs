@@ -24,7 +24,8 @@ use crate::peer::dtls::{Certificate, Dtls, DtlsEvent, Fingerprint};
 use crate::peer::ice::{CheckMode, Credentials, IceAgent, IceChange, IceState, IceTimeouts};
 use crate::peer::sctp::{
     AssociationState, ChannelPlan, Confirmation, DataCounts, DataLimits, LogUpdate,
-    PreviousAssociation, ReceiveLog, Sctp, SctpEvent, SendError, Unreplicated,
+    PreviousAssociation, ReceiveLog, Sctp, SctpEvent, SendError, SentMessage, Tracking,
+    Unreplicated,
 };
 use crate::peer::sdp::Setup;
 use crate::peer::snapshot::transport::{Fields, STREAMS_MAX, TransportSnapshot};
@@ -112,6 +113,8 @@ pub enum TransportEvent {
     },
     /// The standbys need this before the next SACK.
     Log(Box<LogUpdate>),
+    /// A reliable message has left that the client would accept twice.
+    Sent(SentMessage),
     /// A local ufrag from before an ICE restart is no longer valid.
     UfragRetired(String),
 }
@@ -132,7 +135,7 @@ pub struct Progress {
     received: u64,
     records: u64,
     ssrcs: usize,
-    sent: u64,
+    pub(crate) sent: u64,
     pub(crate) delivered: u64,
 }
 
@@ -233,7 +236,6 @@ impl Transport {
     /// [`Discard::Malformed`] if the snapshot is invalid, or [`Discard::LimitReached`] if its
     /// sequence numbers are exhausted.
     pub fn import(
-        now: Instant,
         config: &TransportConfig,
         snapshot: &TransportSnapshot,
         skip: Skip,
@@ -241,13 +243,14 @@ impl Transport {
     ) -> Result<Self, Discard> {
         let state = snapshot.fields();
         let certificate = config.certificate.clone();
-        let dtls = Dtls::import(now, certificate, &state.dtls, skip.records)?;
+        let dtls = Dtls::import(certificate, &state.dtls, skip.records)?;
         let mut this = Self::with_dtls(config, dtls, rng);
         this.fingerprint = Some(state.dtls.client());
         this.local_fingerprint = snapshot.local_fingerprint();
         this.awaits_path = true;
         this.association.clone_from(&state.sctp);
         this.sctp.delivered.senders = snapshot.delivered().to_vec();
+        this.sctp.delivered.in_doubt = state.in_doubt.clone().unwrap_or_default();
         this.sctp.set_dtls_role(this.dtls.is_active());
         this.start_srtp();
         if let Some(sender) = &mut this.sender {
@@ -279,7 +282,7 @@ impl Transport {
         skip: Skip,
         rng: &mut (impl Rng + ?Sized),
     ) -> Result<Self, Discard> {
-        let mut this = Self::import(now, config, snapshot, skip, rng)?;
+        let mut this = Self::import(config, snapshot, skip, rng)?;
         this.ice.restore(now, path);
         this.awaits_path = this.ice.remote().is_none();
         this.awaits_channels = true;
@@ -319,11 +322,13 @@ impl Transport {
         self.advance_on_path(now);
     }
 
-    /// Continues the previous home's receive log from the standbys' `copies`. Call it before [`Self::restore_channels`].
-    pub fn restore_log(&mut self, now: Instant, copies: &[ReceiveLog]) {
+    /// Continues the previous home's receive log from the standbys' `copies`, and takes what that home has `sent`.
+    /// Call it before [`Self::restore_channels`].
+    pub fn restore_log(&mut self, now: Instant, copies: &[ReceiveLog], sent: &[SentMessage]) {
         if let Some(state) = &mut self.association {
+            self.sctp.delivered.restore(state.our_tag, sent);
             self.sctp.restore_log(now, state, copies);
-            self.after_sctp(now);
+            self.after_sctp();
         }
     }
 
@@ -357,6 +362,7 @@ impl Transport {
             dtls: self.dtls.export()?,
             bandwidth: None,
             delivered: Some(self.sctp.delivered.senders.clone()).filter(|all| !all.is_empty()),
+            in_doubt: Some(self.sctp.delivered.in_doubt.clone()).filter(|all| !all.is_empty()),
             local_fingerprint: self.local_fingerprint.0,
             sent: sender
                 .into_iter()
@@ -391,6 +397,9 @@ impl Transport {
         if let Some((state, log)) = fields.sctp.as_mut().zip(self.sctp.hold.log()) {
             state.log = Some(Box::new(log.clone()));
         }
+        // The new home may ask the standbys before they know of the last messages.
+        fields.in_doubt =
+            (fields.sctp.as_ref()).map(|state| self.sctp.delivered.unsettled(state.our_tag));
         Some(TransportSnapshot::new(fields))
     }
 
@@ -445,9 +454,11 @@ impl Transport {
         self.take_retired();
     }
 
-    /// Restarts the ICE timeout, because the client has resumed and will restart ICE.
+    /// Restarts the timeouts of ICE and of a restored association, because the client has resumed and will
+    /// restart ICE.
     pub fn restart_ice_timeout(&mut self, now: Instant) {
         self.ice.restart_timeout(now);
+        self.sctp.extend_restore(now);
     }
 
     /// Whether the ICE session is still that of a previous home.
@@ -517,7 +528,7 @@ impl Transport {
         self.ice.set_remote(now, &remote.ufrag, &remote.pwd);
         if self.fingerprint.is_none() {
             self.fingerprint = Some(remote.fingerprint);
-            self.dtls.set_fingerprint(now, remote.fingerprint);
+            self.dtls.set_fingerprint(remote.fingerprint);
             // This call processes DTLS records that were buffered earlier. Ignore its errors, which
             // serve only to count discarded packets on arrival.
             let _ = self.after_dtls(now);
@@ -590,7 +601,7 @@ impl Transport {
                 let _ = self.sctp.handle(now, packet);
             }
         }
-        self.after_sctp(now);
+        self.after_sctp();
     }
 
     /// Handles a DTLS datagram from the client.
@@ -636,21 +647,22 @@ impl Transport {
                 DtlsEvent::Closed => self.events.push_back(TransportEvent::Closed),
                 DtlsEvent::Failed(reason) => {
                     if !self.dtls.was_established() {
-                        self.close(now, false);
+                        self.close(false);
                     }
                     self.events.push_back(TransportEvent::Failed(reason));
                 }
             }
         }
-        self.after_sctp(now);
+        self.after_sctp();
         outcome
     }
 
-    fn after_sctp(&mut self, now: Instant) {
+    fn after_sctp(&mut self) {
         while let Some(event) = self.sctp.poll_event() {
             self.events.push_back(match event {
                 SctpEvent::Log(update) => TransportEvent::Log(update),
                 SctpEvent::Open(channel) => TransportEvent::ChannelOpen(channel),
+                SctpEvent::Sent(sent) => TransportEvent::Sent(sent),
                 SctpEvent::Overrun => TransportEvent::DataOverrun,
                 SctpEvent::Data(channel, payload, token) => TransportEvent::Data {
                     channel,
@@ -662,7 +674,7 @@ impl Transport {
         }
         while let Some(packet) = self.sctp.poll_transmit() {
             // Ignore the error, which occurs once DTLS is closed. SCTP treats it as packet loss.
-            let _ = self.dtls.send(now, &packet);
+            let _ = self.dtls.send(&packet);
         }
     }
 
@@ -716,11 +728,19 @@ impl Transport {
     /// When [`Transport::handle_timeout`] is due.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
+        self.deadline_with(|due| due)
+    }
+
+    /// The same, with the data channels' timers moved by `postpone`.
+    pub(crate) fn deadline_with(
+        &self,
+        postpone: impl FnOnce(Instant) -> Instant,
+    ) -> Option<Instant> {
         [
             self.ice.deadline(),
             self.monitor.deadline(),
             self.dtls.deadline(),
-            self.sctp.deadline(),
+            self.sctp.deadline().map(postpone),
         ]
         .into_iter()
         .flatten()
@@ -754,16 +774,19 @@ impl Transport {
         channel: Channel,
         message: Bytes,
         share: Option<Share>,
+        tracking: Option<Tracking>,
     ) -> Result<(), SendError> {
-        let sent = self.sctp.send_shared(now, channel, message, share);
-        self.after_sctp(now);
+        let sent = self
+            .sctp
+            .send_shared(now, channel, message, share, tracking);
+        self.after_sctp();
         sent
     }
 
     /// Handles the node's answer to a [`TransportEvent::Log`].
     pub fn confirm_log(&mut self, now: Instant, confirmation: Confirmation) {
         self.sctp.confirm_log(now, confirmation);
-        self.after_sctp(now);
+        self.after_sctp();
     }
 
     /// The address that the client nominated.
@@ -828,8 +851,8 @@ impl Transport {
 
     /// Closes the connection. With `alert`, queues a DTLS close_notify for [`Self::poll_transmit`].
     /// A takeover closes without an alert.
-    pub fn close(&mut self, now: Instant, alert: bool) {
-        self.dtls.close(now, alert);
+    pub fn close(&mut self, alert: bool) {
+        self.dtls.close(alert);
         self.sender = None;
         self.receiver = None;
     }

@@ -94,6 +94,7 @@ impl State {
             .tracks
             .retain(|_, track| join.permission.may_publish(track.kind, track.source));
         after.presence.rejoins = rejoins;
+        after.presence.is_spread = before.presence.is_spread;
         after.presence.standby = self.standby_for(join);
         after.client.fallback = before.client.fallback;
         self.begin_term(context.at, &join.room, &mut after);
@@ -258,7 +259,10 @@ pub(super) fn participant(join: &Join, at: UnixMillis, epoch: Epoch) -> Particip
         home: join.home,
         epoch,
         data_blobs: DataBlobs::new(),
-        presence: Presence::default(),
+        presence: Presence {
+            is_spread: join.is_spread,
+            ..Presence::default()
+        },
         data_tracks: BTreeMap::new(),
         data_subscriptions: BTreeMap::new(),
         wants_all_data: false,

@@ -108,8 +108,8 @@ fn deflate(payload: &[u8]) -> Option<Vec<u8>> {
     let mut compressed = Vec::new();
     for part in wire::compressible_parts(payload)? {
         if !part.is_empty() {
-            // A new encoder refers to nothing in earlier parts.
-            let mut encoder = DeflateEncoder::new(compressed, Compression::fast());
+            // A new encoder refers to nothing in earlier parts. Level 1 has only fixed Huffman codes.
+            let mut encoder = DeflateEncoder::new(compressed, Compression::new(2));
             encoder.write_all(part).ok()?;
             encoder.flush().ok()?;
             compressed = std::mem::take(encoder.get_mut());

@@ -52,6 +52,13 @@ pub(super) struct ExtraTime {
     pub(super) wait: Duration,
 }
 
+/// When a resume reached this node, and how long it had waited on others.
+#[derive(Clone, Copy)]
+pub(super) struct Arrived {
+    pub(super) at: Instant,
+    pub(super) waited: Duration,
+}
+
 /// Marks a request that another node has passed on. It is passed on again only from another region or
 /// a sick node, to the room's node in this region.
 #[derive(Clone, Copy)]
@@ -62,6 +69,14 @@ impl Forwarded {
     const HEADER: &str = "flotilla-forwarder";
     /// The header with which a forwarder asks for confirmations. It has 0, or the digest of a socket to reattach.
     const DIGEST: &str = "flotilla-digest";
+    /// The header with the milliseconds that a resume has spent on the nodes before.
+    const WAITED: &str = "flotilla-waited";
+
+    /// Returns the value of [`Self::WAITED`].
+    pub(super) fn waited(self, headers: &http::HeaderMap) -> Duration {
+        let millis = super::header_text(headers, Self::WAITED).and_then(|text| text.parse().ok());
+        Duration::from_millis(millis.unwrap_or(0))
+    }
 
     /// Returns the value of [`Self::DIGEST`].
     pub(super) fn digest(self, headers: &http::HeaderMap) -> Option<u64> {
@@ -151,7 +166,7 @@ impl Forwarding {
     }
 
     /// Sends a copy of `request`, with `body`, to `node`. If that node accepts a WebSocket, this
-    /// node forwards it until either end closes. The request may have the extensions [`ExtraTime`] and [`Reattachable`].
+    /// node forwards it until either end closes. The request may have the extensions [`ExtraTime`], [`Arrived`] and [`Reattachable`].
     ///
     /// # Errors
     /// [`crate::mesh::Unreachable`] means that the request was not sent.
@@ -168,6 +183,10 @@ impl Forwarding {
         *copy.uri_mut() = request.uri.clone();
         *copy.headers_mut() = request.headers.clone();
         copy.headers_mut().insert(Forwarded::DIGEST, 0.into());
+        if let Some(Arrived { at, waited }) = request.extensions.get() {
+            let millis = waited.saturating_add(at.elapsed()).as_millis() as u64;
+            copy.headers_mut().insert(Forwarded::WAITED, millis.into());
+        }
         let mut response = self.exchange(node, copy, extra).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let client = request.extensions.remove().context("no upgrade")?;

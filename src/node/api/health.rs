@@ -8,7 +8,6 @@ use axum::Router;
 use axum::extract::State;
 use axum::response::Response;
 use axum::routing::any;
-use flotilla_control::placement::is_starved;
 use flotilla_control::pressure::Pressure;
 use flotilla_control::rebalance::{Reason, targets};
 use flotilla_model::cluster::NodeState;
@@ -184,8 +183,6 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
             .next()
             .is_some();
     let shards = &shared.sessions.shards;
-    let has_load = shards.session_count() > 0 || shared.sessions.gauge().has_load(Instant::now());
-    let reported = |node| shared.mesh.reported_pressure(node);
     // The lease shows that the majority hears this node too, and that no other node has its clients.
     let reaches_majority = || shared.hears_majority() && shards.lease().holds(Instant::now());
     let confirmation = shared
@@ -199,8 +196,6 @@ async fn obstacle(shared: &Shared) -> Option<&'static str> {
         "the other nodes have declared this node lost"
     } else if is_sick {
         "this node is sick; see `flotilla cluster status`"
-    } else if is_starved(&state, shared.node, has_load, reported) {
-        "this node lacks CPU time even without calls; see docs/overload.md"
     } else if state.regions.is_closed() {
         "this region is out of service; see `flotilla admin regions`"
     } else if let Some(reason) = confirmation.await {

@@ -41,6 +41,8 @@ use tls::Certificates;
 /// First byte of a TLS handshake (RFC 8446 §5.1). The first byte of ICE-TCP and TURN is lower, and
 /// that of HTTP is higher.
 const TLS_HANDSHAKE: u8 = 22;
+/// How long LiveKit's SDKs keep a connection that they have opened for a later join.
+const PREPARED_FOR: Duration = Duration::from_secs(30);
 
 /// The protocols that a port accepts, either inside TLS or without it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -131,12 +133,18 @@ impl Acceptor {
         let activity = stream.activity().clone();
         let id = self.new_id();
         let mut unread = Vec::new();
-        let first = timeout_at(deadline, stream.peek()).await??;
+        let begins_by = if services.plain.http || services.tls.http {
+            deadline + PREPARED_FOR
+        } else {
+            deadline
+        };
+        let first = timeout_at(begins_by, stream.peek()).await??;
+        let deadline = Instant::now() + self.request_timeout;
         let (stream, tls, (shard, protocol)) = if first == TLS_HANDSHAKE
             && services.tls != Protocols::default()
         {
             let mut io = timeout_at(deadline, Box::pin(self.certificates.accept(stream))).await??;
-            let first = timeout_at(deadline, io.fill_buf()).await??.first();
+            let first = timeout_at(begins_by, io.fill_buf()).await??.first();
             if services.tls.is_http(*first.ok_or(Closed::ByClient)?) {
                 self.spawn_http(io, activity);
                 return Ok(());
@@ -180,6 +188,8 @@ impl Acceptor {
     }
 
     fn spawn_http(&self, io: impl api::Io + 'static, activity: Arc<Activity>) {
+        // The time for the headers counts from their first byte.
+        activity.enter(Phase::Headers);
         let router = self.router.clone();
         let metrics = self.metrics.for_ports();
         tokio::spawn(api::serve_one(

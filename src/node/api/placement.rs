@@ -1,121 +1,89 @@
-//! Middleware of the signalling endpoints: finds the node that serves a client.
+//! Finds the node that serves a client.
 //!
 //! The decision logic is in [`flotilla_control::placement`].
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::middleware::Next;
 use axum::response::Response;
 use flotilla_control::placement::{
-    Arrival, Demand, Full, Occupancy, Stage, candidates, fullness, is_avoided, is_misdirected,
+    Arrival, Demand, Full, Occupancy, Stage, candidates, fullness, is_misdirected,
 };
-use flotilla_model::id::{Identity, NodeId, RoomName};
-use flotilla_signal::connect::{Connect, Endpoint};
-use flotilla_signal::quirks::waits_long_for_resume;
+use flotilla_model::id::{Identity, RoomName};
+use flotilla_model::routing::SPREAD_AFTER;
+use flotilla_signal::connect::Connect;
 use tracing::{debug, info};
 
 use super::forwarder::{Forwarded, Reattachable};
 use super::{Shared, rtc, text};
-use crate::clock::wait_until;
 use crate::session::Sessions;
 
 /// The status with which a node tells the forwarding node to try the next one (RFC 9110 §15.5.20).
 pub(super) const DECLINED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
-/// How long a resume waits for a node without a lease to hear from a majority. It delays each resume in
-/// a minority, during which the client has no media.
-const CONTACT_TIMEOUT: Duration = Duration::from_millis(150);
-/// How long it then waits for the lease. Native SDKs give up after 5 s.
-const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest wait of a resume for its turn. Native SDKs give up after 5 s, and then join again.
-const TURN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for the JavaScript SDK. It gives up after 15 s, and a throttled node needs seconds for the resume itself.
-const TURN_TIMEOUT_JS: Duration = Duration::from_secs(10);
-
-pub(super) async fn place(
-    State(shared): State<Arc<Shared>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let (mut parts, body) = request.into_parts();
-    let is_v1 = parts.uri.path().starts_with("/rtc/v1");
-    let endpoint = if is_v1 { Endpoint::V1 } else { Endpoint::V0 };
-    // The endpoint itself refuses an invalid request.
-    if shared.group.state().all_nodes().nth(1).is_some()
-        && let Ok(connect) = rtc::parse(&shared, endpoint, parts.uri.query(), &parts.headers)
-    {
-        super::serve::mark_authenticated(&parts);
-        // A drained node passes no client on, and the endpoint refuses it. A forwarder tries its next node.
-        if shared.drain.is_closed() && parts.extensions.get::<Forwarded>().is_none() {
-            return next.run(Request::from_parts(parts, body)).await;
-        }
-        // A forwarding node would not wait this long, and has given its client a turn already.
-        // With a spare node, resumes move rooms there, and a wait would prolong the overload.
-        if connect.parameters.reconnect.is_some()
-            && parts.extensions.get::<Forwarded>().is_none()
-            && !shared.sessions.has_spare_peer()
-        {
-            let limit = if waits_long_for_resume(&connect.parameters.client) {
-                TURN_TIMEOUT_JS
-            } else {
-                TURN_TIMEOUT
-            };
-            shared.sessions.await_turn(limit).await;
-        }
-        parts
-            .extensions
-            .insert(Reattachable::new(&shared.group, &connect, &parts.headers));
-        if let Some(response) = shared
-            .serve_in_other_region(&connect, &mut parts, &Bytes::new())
-            .await
-        {
-            return response;
-        }
-        if shared.group.state().nodes.len() > 1
-            && let Some(response) = shared
-                .serve_elsewhere(&connect, &mut parts, Bytes::new())
-                .await
-        {
-            return response;
-        }
-    }
-    next.run(Request::from_parts(parts, body)).await
-}
 
 impl Shared {
+    /// Whether this node may pass a signalling client on. A drained node refuses it, and a forwarder tries its next node.
+    fn passes_on(&self, request: &Parts) -> bool {
+        self.group.state().all_nodes().nth(1).is_some()
+            && (!self.drain.is_closed() || request.extensions.get::<Forwarded>().is_some())
+    }
+
+    /// Finds the region of a signalling client. Returns `None` if that is this one.
+    pub(super) async fn place_in_region(
+        &self,
+        connect: &Connect,
+        request: &mut Parts,
+    ) -> Option<Response> {
+        if !self.passes_on(request) {
+            return None;
+        }
+        let reattachable = Reattachable::new(&self.group, connect, &request.headers);
+        request.extensions.insert(reattachable);
+        self.serve_in_other_region(connect, request, &Bytes::new())
+            .await
+    }
+
+    /// Finds that client's node in this region. Returns `None` if that is this one.
+    pub(super) async fn place_on_node(
+        &self,
+        connect: &Connect,
+        request: &mut Parts,
+        prefers_home: bool,
+    ) -> Option<Response> {
+        if !self.passes_on(request) || self.group.state().nodes.len() == 1 {
+            return None;
+        }
+        self.serve_elsewhere(connect, request, Bytes::new(), prefers_home)
+            .await
+    }
+
     /// Returns why this node accepts no further participant like `connect`.
     pub(super) fn fullness(&self, connect: &Connect) -> Option<Full> {
+        // Native clients try to resume only once.
+        if connect.parameters.reconnect.is_some() {
+            return None;
+        }
         let Sessions { hub, shards, .. } = &*self.sessions;
         let room = rtc::room_of(connect);
         let identity = Identity::from(connect.claims.identity());
-        let demand = if connect.parameters.reconnect.is_some()
-            || hub.find(&room, &identity, None).is_some()
-        {
-            Demand::Continue
+        let demand = if hub.find(&room, &identity, None).is_some() {
+            Demand::Replace
         } else if connect.claims.rejoins.is_some() {
             Demand::Rejoin
         } else {
             Demand::Join
         };
         let state = self.group.state();
-        // Viewers get the least loaded shard, and not the room's.
-        let shard_percent = if state
-            .rooms
-            .get(&room)
-            .is_some_and(|one| !one.audience_nodes().is_empty())
-        {
-            shards
-                .handles()
-                .iter()
-                .map(|shard| shard.load().percent())
-                .min()
-                .unwrap_or(0)
-        } else {
-            shards.of_room(&room).load().percent()
+        let loads = shards.handles().iter().map(|shard| shard.load().percent());
+        let shard_percent = match state.rooms.get(&room) {
+            // Viewers get the least loaded shard, and not the room's.
+            Some(one) if !one.audience_nodes().is_empty() => loads.min().unwrap_or(0),
+            Some(one) if one.homes.get(&self.node) >= Some(&SPREAD_AFTER) => {
+                loads.sum::<u32>() / shards.handles().len() as u32
+            }
+            _ => shards.of_room(&room).load().percent(),
         };
         let gauge = self.sessions.gauge();
         let has_reached_limit = gauge.has_reached_limit();
@@ -123,7 +91,7 @@ impl Shared {
         drop(gauge);
         let occupancy = Occupancy {
             // Counting visits every room.
-            sessions: if self.config.participants_max > 0 && demand != Demand::Continue {
+            sessions: if self.config.participants_max > 0 && demand != Demand::Replace {
                 hub.session_count()
             } else {
                 0
@@ -150,28 +118,24 @@ impl Shared {
         }
     }
 
-    /// Offers a client to the nodes that should serve it. Returns `None` if this node must respond.
+    /// Offers a client to the nodes that should serve it, or with `prefers_home` first to its own. Returns `None` if this node must respond.
     pub(super) async fn serve_elsewhere(
         &self,
         connect: &Connect,
         request: &mut Parts,
         body: Bytes,
+        prefers_home: bool,
     ) -> Option<Response> {
         self.confirm_room(connect).await;
-        let mut required_home = self.sessions.await_standby(connect).await;
+        let home = self.sessions.serving_home(connect);
         let fullness = self.fullness(connect);
         let room = rtc::room_of(connect);
-        let leaves = self.node_to_leave(connect);
-        let is_leaving = leaves == Some(self.node);
-        if connect.parameters.reconnect.is_some() {
-            self.await_return().await;
-            // A node that has just returned may have learnt of a takeover meanwhile.
-            required_home = required_home.and_then(|_| self.sessions.serving_home(connect));
-        }
+        let is_leaving = connect.parameters.reconnect.is_some()
+            && self.sessions.rebalance().is_leaving(Instant::now(), &room);
+        let leaves = is_leaving.then_some(self.node);
         // Only the node with the session can take a reattached socket.
         let is_last_hop = |forwarded: &Forwarded| {
             let forwarder = forwarded.node(&request.headers);
-            let home = self.sessions.serving_home(connect);
             let may_pass_on = self.is_from_other_region(request)
                 || is_misdirected(self.node, forwarder, home, self.sessions.pressures());
             !may_pass_on || forwarded.digest(&request.headers) > Some(0)
@@ -207,7 +171,7 @@ impl Shared {
         let up_to = self.config.services.colocate_up_to * u32::from(colocates);
         let pressure_of = self.sessions.pressures();
         let mut nodes = candidates(&self.group.state(), arrival, up_to, pressure_of);
-        if let Some(home) = required_home.filter(|home| leaves != Some(*home)) {
+        if let Some(home) = home.filter(|home| prefers_home && leaves != Some(*home)) {
             nodes.retain(|node| *node != home);
             nodes.insert(0, home);
         }
@@ -230,29 +194,6 @@ impl Shared {
             }
         }
         (fullness.is_some() && nodes.len() > 1).then(|| self.refuse_as_full(&room, &identity))
-    }
-
-    /// Returns the node that has asked a resuming client to move.
-    fn node_to_leave(&self, connect: &Connect) -> Option<NodeId> {
-        connect.parameters.reconnect.as_ref()?;
-        let room = rtc::room_of(connect);
-        if self.sessions.rebalance().is_leaving(Instant::now(), &room) {
-            return Some(self.node);
-        }
-        let home = self.sessions.find_here(connect)?.home;
-        (self.mesh.redirects(home)
-            && is_avoided(&self.group.state(), home, self.sessions.pressures()))
-        .then_some(home)
-    }
-
-    /// Waits for the lease if this node is returning from a pause or a partition. Until then it may have
-    /// the sessions of participants that have moved, and a client that resumed one would join again.
-    async fn await_return(&self) {
-        let holds_lease = || self.sessions.shards.lease().holds(Instant::now());
-        let hears_majority = || self.hears_majority();
-        if !holds_lease() && self.is_open() && wait_until(CONTACT_TIMEOUT, hears_majority).await {
-            wait_until(LEASE_TIMEOUT, holds_lease).await;
-        }
     }
 
     /// Whether this node has recently heard from a majority of the voters. They may not hear it.

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::{RawQuery, State};
-use axum::http::{HeaderMap, header};
+use axum::extract::{FromRequestParts as _, State};
+use axum::http::header;
+use axum::http::request::Parts;
 use axum::response::Response;
 use axum::routing::{any, get};
 use axum::{Extension, Router};
 use flotilla_model::command::Rejection;
-use flotilla_model::id::{Identity, RoomName, UnixMillis};
+use flotilla_model::id::{RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_signal::connect::{Connect, Endpoint, HttpError, connect};
 use flotilla_signal::quirks::{apply_user_agent, ignores_close_frame};
@@ -25,7 +26,7 @@ use super::forwarder::Forwarded;
 use super::inflate::Compression;
 use super::{Shared, target, text};
 use crate::budget::{WriteBudget, WriteRate};
-use crate::clock::{wait_until, wall_clock_ms};
+use crate::clock::wall_clock_ms;
 use crate::inbox::connection::{SocketConfig, send_and_close};
 use crate::inbox::{Inbox, Message};
 use crate::telemetry::status_label;
@@ -37,17 +38,15 @@ const MESSAGE_SLACK: usize = 2;
 /// idle participant's memory.
 const BUFFER_LEN: usize = 4 * 1024;
 
-/// How long a reattached socket waits for this node to apply the move that its forwarder has seen.
-const MOVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Rate of [`RequestLimit::for_unknown`]. A burst may be ten times as large.
 const UNKNOWN_PER_SECOND: u32 = 10;
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
     Router::new()
-        .route("/rtc", get(v0))
-        .route("/rtc/v1", get(v1))
-        .route("/rtc/validate", any(validate_v0))
-        .route("/rtc/v1/validate", any(validate_v1))
+        .route("/rtc", get(signal))
+        .route("/rtc/v1", get(signal))
+        .route("/rtc/validate", any(validate))
+        .route("/rtc/v1/validate", any(validate))
 }
 
 pub(super) type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
@@ -62,69 +61,88 @@ pub(super) fn no_upgrade(rejection: &WebSocketUpgradeRejection) -> HttpError {
     )
 }
 
-async fn v0(
+async fn signal(
     State(shared): State<Arc<Shared>>,
-    RawQuery(query): RawQuery,
-    headers: HeaderMap,
     Extension(compression): Extension<Compression>,
-    forwarded: Option<Extension<Forwarded>>,
-    upgrade: Upgrade,
+    mut request: Parts,
 ) -> Response {
-    let bytes_max = shared.sessions.config.limits.signal_message_bytes_max;
-    let mut response = open(shared, Endpoint::V0, query, &headers, forwarded, upgrade).await;
-    compression.negotiate(&headers, &mut response, bytes_max);
-    response
-}
-
-async fn v1(
-    State(shared): State<Arc<Shared>>,
-    RawQuery(query): RawQuery,
-    headers: HeaderMap,
-    Extension(compression): Extension<Compression>,
-    forwarded: Option<Extension<Forwarded>>,
-    upgrade: Upgrade,
-) -> Response {
-    let bytes_max = shared.sessions.config.limits.signal_message_bytes_max;
-    let mut response = open(shared, Endpoint::V1, query, &headers, forwarded, upgrade).await;
-    compression.negotiate(&headers, &mut response, bytes_max);
-    response
-}
-
-async fn validate_v0(
-    State(shared): State<Arc<Shared>>,
-    RawQuery(query): RawQuery,
-    headers: HeaderMap,
-) -> Response {
-    validate(&shared, Endpoint::V0, query, &headers).await
-}
-
-async fn validate_v1(
-    State(shared): State<Arc<Shared>>,
-    RawQuery(query): RawQuery,
-    headers: HeaderMap,
-) -> Response {
-    validate(&shared, Endpoint::V1, query, &headers).await
-}
-
-async fn validate(
-    shared: &Shared,
-    endpoint: Endpoint,
-    query: Option<String>,
-    headers: &HeaderMap,
-) -> Response {
-    let checked = async {
-        let connect = check(shared, parse(shared, endpoint, query.as_deref(), headers)?)?;
-        Ok::<_, HttpError>(shared.check_revocation(&connect.claims).await?)
+    // The request keeps its upgrade, because another node may get the socket.
+    let upgrade = match WebSocketUpgrade::from_request_parts(&mut request.clone(), &()).await {
+        Ok(upgrade) => upgrade,
+        Err(rejection) => return refuse(no_upgrade(&rejection), &request),
     };
-    match checked.await {
-        Ok(()) => text(200, "success"),
-        Err(refusal) => refuse(refusal, query.as_deref(), headers),
+    let mut config = socket_config(&shared);
+    let admission = admit(&shared, &mut request, &mut config).await;
+    open(shared, &request, (upgrade, config, compression), admission)
+}
+
+async fn admit(
+    shared: &Shared,
+    request: &mut Parts,
+    config: &mut SocketConfig,
+) -> Result<Admission, HttpError> {
+    let mut connect = parse(shared, request)?;
+    if let Some(forwarded) = request.extensions.get::<Forwarded>() {
+        connect.parameters.forwarder =
+            Some(forwarded.node(&request.headers)).filter(|node| *node != shared.node);
+        let digest = forwarded.digest(&request.headers);
+        config.confirms = digest.is_some();
+        connect.parameters.reattaches = digest.and_then(std::num::NonZeroU64::new);
     }
+    let room = shared.group.state().rooms.get(&room_of(&connect)).cloned();
+    let tracks = room.map_or(0, |room| room.publishers.len());
+    config.message_bytes_max = (shared.sessions.config.limits).signal_message_bytes_for(tracks);
+    config.omits_close_frame = ignores_close_frame(&connect.parameters.client);
+    if connect.parameters.reconnect.is_some() {
+        return shared.resume(connect, request).await;
+    }
+    if let Some(response) = place(shared, &connect, request).await? {
+        return Ok(Admission::Elsewhere(response));
+    }
+    shared.joins.take()?;
+    let turn = shared.sessions.take_turn(&connect).await?;
+    // The node may have filled up, or begun to drain, during the wait.
+    if turn.is_some() {
+        check(shared, &connect)?;
+    }
+    let accepted = shared.sessions.join(connect, turn).await?;
+    Ok(Admission::Joined(accepted.inbox))
+}
+
+/// Returns another node's response to a join or a validation, or `None` if this node accepts the client.
+async fn place(
+    shared: &Shared,
+    connect: &Connect,
+    request: &mut Parts,
+) -> Result<Option<Response>, HttpError> {
+    let response = match shared.place_in_region(connect, request).await {
+        None => shared.place_on_node(connect, request, false).await,
+        response => response,
+    };
+    if response.is_none() {
+        check(shared, connect)?;
+    }
+    Ok(response)
+}
+
+async fn validate(State(shared): State<Arc<Shared>>, mut request: Parts) -> Response {
+    let checked = async {
+        let connect = parse(&shared, &request)?;
+        if let Some(response) = place(&shared, &connect, &mut request).await? {
+            return Ok(response);
+        }
+        shared.check_revocation(&connect.claims).await?;
+        Ok(text(200, "success"))
+    };
+    (checked.await).unwrap_or_else(|refusal| refuse(refusal, &request))
 }
 
 /// Logs a refusal with the room and identity that the token claims, and builds its response.
-fn refuse(refusal: HttpError, query: Option<&str>, headers: &HeaderMap) -> Response {
-    refuse_token(refusal, &target::token(query, headers))
+fn refuse(refusal: HttpError, request: &Parts) -> Response {
+    refuse_token(
+        refusal,
+        &target::token(request.uri.query(), &request.headers),
+    )
 }
 
 pub(super) fn refuse_token(refusal: HttpError, token: &str) -> Response {
@@ -136,20 +154,18 @@ pub(super) fn refuse_token(refusal: HttpError, token: &str) -> Response {
 }
 
 /// Verifies a request's token and reads its parameters.
-pub(super) fn parse(
-    shared: &Shared,
-    endpoint: Endpoint,
-    query: Option<&str>,
-    headers: &HeaderMap,
-) -> Result<Connect, HttpError> {
+fn parse(shared: &Shared, request: &Parts) -> Result<Connect, HttpError> {
+    let is_v1 = request.uri.path().starts_with("/rtc/v1");
+    let headers = &request.headers;
     let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let mut connect = connect(
-        endpoint,
-        &target::query(query, headers),
+        if is_v1 { Endpoint::V1 } else { Endpoint::V0 },
+        &target::query(request.uri.query(), headers),
         text(header::AUTHORIZATION),
         &shared.sessions.config,
         UnixMillis(wall_clock_ms()),
     )?;
+    super::serve::mark_authenticated(request);
     apply_user_agent(
         &mut connect.parameters.client,
         text(header::USER_AGENT).unwrap_or_default(),
@@ -158,9 +174,8 @@ pub(super) fn parse(
 }
 
 /// Checks that the room exists, and that this node accepts the client.
-pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpError> {
-    let room = room_of(&connect);
-    if !may_create(shared, &connect) && !shared.group.state().rooms.contains_key(&room) {
+pub(super) fn check(shared: &Shared, connect: &Connect) -> Result<(), HttpError> {
+    if !may_create(shared, connect) && !shared.group.state().rooms.contains_key(&room_of(connect)) {
         return Err(HttpError {
             status: 404,
             text: Rejection::RoomNotFound.to_string(),
@@ -168,16 +183,16 @@ pub(super) fn check(shared: &Shared, connect: Connect) -> Result<Connect, HttpEr
     }
     // Native clients try to resume only once, so a draining node accepts that until it is safe to stop.
     if connect.parameters.reconnect.is_some() && !shared.drain.is_closed() {
-        return Ok(connect);
+        return Ok(());
     }
     if !shared.is_open() {
         return Err(HttpError::unavailable(
             "this node or its region is out of service; connect to another node",
         ));
     }
-    match shared.fullness(&connect) {
+    match shared.fullness(connect) {
         Some(full) => Err(HttpError::unavailable(full.to_string())),
-        None => Ok(connect),
+        None => Ok(()),
     }
 }
 
@@ -190,41 +205,20 @@ pub(super) fn room_of(connect: &Connect) -> RoomName {
     RoomName(video.map(|video| video.room.clone()).unwrap_or_default())
 }
 
-async fn open(
+fn open(
     shared: Arc<Shared>,
-    endpoint: Endpoint,
-    query: Option<String>,
-    headers: &HeaderMap,
-    forwarded: Option<Extension<Forwarded>>,
-    upgrade: Upgrade,
+    request: &Parts,
+    (upgrade, config, compression): (WebSocketUpgrade, SocketConfig, Compression),
+    admission: Result<Admission, HttpError>,
 ) -> Response {
-    let upgrade = match upgrade {
-        Ok(upgrade) => upgrade,
-        Err(rejection) => return refuse(no_upgrade(&rejection), query.as_deref(), headers),
-    };
-    let limit = shared.sessions.config.limits.signal_message_bytes_max;
+    let limit = config.message_bytes_max;
     let upgrade = upgrade
         .read_buffer_size(BUFFER_LEN)
         .write_buffer_size(BUFFER_LEN)
         .max_message_size(limit.saturating_mul(MESSAGE_SLACK))
         .max_frame_size(limit.saturating_mul(MESSAGE_SLACK));
-    let mut config = socket_config(&shared);
-    let admission = async {
-        let mut connect = check(
-            &shared,
-            parse(&shared, endpoint, query.as_deref(), headers)?,
-        )?;
-        if let Some(Extension(forwarded)) = forwarded {
-            connect.parameters.forwarder =
-                Some(forwarded.node(headers)).filter(|node| *node != shared.node);
-            let digest = forwarded.digest(headers);
-            config.confirms = digest.is_some();
-            connect.parameters.reattaches = digest.and_then(std::num::NonZeroU64::new);
-        }
-        config.omits_close_frame = ignores_close_frame(&connect.parameters.client);
-        admit(&shared, connect).await
-    };
-    match admission.await {
+    let mut response = match admission {
+        Ok(Admission::Elsewhere(response)) => return response,
         Ok(Admission::Joined(inbox)) => {
             let lost = inbox.clone();
             let sockets = shared.clone();
@@ -237,14 +231,14 @@ async fn open(
         }
         Ok(Admission::Resumed(inbox, resuming)) => upgrade.on_upgrade(async move |socket| {
             let connection = shared.connections.open(socket, inbox.clone(), config);
-            inbox.deliver_resume(resuming, connection);
+            inbox.deliver(Message::Resume(resuming, connection));
         }),
         // The session is unknown: tell the client to join again, and close.
-        Ok(Admission::Unknown) => upgrade.on_upgrade(async move |socket| {
+        Ok(Admission::Refused(None)) => upgrade.on_upgrade(async move |socket| {
             send_and_close(socket, &[resume_refusal()], limit).await
         }),
         Ok(Admission::NotRestored) => text(404, "this node has not restored the session"),
-        Ok(Admission::Removed(reason)) => upgrade.on_upgrade(async move |socket| {
+        Ok(Admission::Refused(Some(reason))) => upgrade.on_upgrade(async move |socket| {
             send_and_close(socket, &resume_removal(reason), limit).await
         }),
         Err(refusal) => {
@@ -257,9 +251,11 @@ async fn open(
                 .upgrades_refused
                 .with_label_values(&[status_label(refusal.status)])
                 .inc();
-            refuse(refusal, query.as_deref(), headers)
+            refuse(refusal, request)
         }
-    }
+    };
+    compression.negotiate(&request.headers, &mut response, limit);
+    response
 }
 
 fn socket_config(shared: &Shared) -> SocketConfig {
@@ -328,93 +324,14 @@ impl RequestLimit {
     }
 }
 
-enum Admission {
+/// What becomes of a signalling client.
+pub(super) enum Admission {
+    /// Another node has answered it.
+    Elsewhere(Response),
+    /// It has a new session on this node.
     Joined(Inbox),
     Resumed(Inbox, Box<Resuming>),
-    Removed(LeaveReason),
-    Unknown,
+    /// It has no session to resume, perhaps because it was removed for this reason.
+    Refused(Option<LeaveReason>),
     NotRestored,
-}
-
-async fn admit(shared: &Shared, connect: Connect) -> Result<Admission, HttpError> {
-    let Some(reconnect) = &connect.parameters.reconnect else {
-        shared.joins.take()?;
-        let accepted = shared.sessions.join(connect).await?;
-        return Ok(Admission::Joined(accepted.inbox));
-    };
-    let room = room_of(&connect);
-    let sid = reconnect.sid.clone();
-    let identity = Identity(connect.claims.identity().to_owned());
-    if connect.parameters.reattaches.is_some() {
-        return Ok(admit_reattached(shared, connect, &room, &identity).await);
-    }
-    shared.sessions.await_other_regions(&connect).await;
-
-    // Reject a resume with a revoked token. Otherwise it could hijack a session that the same
-    // identity opened with a newer token.
-    if connect
-        .claims
-        .check_revocation(&shared.group.state())
-        .is_err()
-    {
-        return Ok(Admission::Unknown);
-    }
-    let find = || shared.sessions.hub.find(&room, &identity, sid.as_ref());
-    let resumed = |inbox, connect: Connect| {
-        let Connect { claims, parameters } = connect;
-        Admission::Resumed(inbox, Box::new(Resuming { claims, parameters }))
-    };
-    if find().is_none() {
-        // A standby starts its sessions just before the hub learns of their moves.
-        shared
-            .sessions
-            .hub
-            .reach(shared.group.state().revision)
-            .await;
-    }
-    if let Some(inbox) = find() {
-        return Ok(resumed(inbox, connect));
-    }
-    // A viewer's token may also be that of a participant that was promoted since.
-    if shared.sessions.find_here(&connect).is_none()
-        && let Some(inbox) = shared.sessions.resume_viewer(&connect).await
-    {
-        return Ok(Admission::Joined(inbox));
-    }
-    let Some(participant) = shared.sessions.find_elsewhere(&connect).await else {
-        let reason = sid.and_then(|sid| shared.group.state().removal_reason(room, identity, sid));
-        return Ok(reason.map_or(Admission::Unknown, Admission::Removed));
-    };
-    if let Some(inbox) = shared.sessions.adopt(connect.clone(), participant) {
-        return Ok(Admission::Joined(inbox));
-    }
-    // A concurrent resume by the same client has already taken the session over, so look it up
-    // again.
-    Ok(find().map_or(Admission::Unknown, |inbox| resumed(inbox, connect)))
-}
-
-/// Finds the standby's session for a forwarder's socket. Without one, the forwarder lets its client resume.
-async fn admit_reattached(
-    shared: &Shared,
-    connect: Connect,
-    room: &RoomName,
-    identity: &Identity,
-) -> Admission {
-    let sessions = &shared.sessions;
-    wait_until(MOVE_TIMEOUT, || {
-        sessions
-            .find_here(&connect)
-            .is_none_or(|one| one.home == shared.node)
-    })
-    .await;
-    let state = shared.group.state();
-    sessions.hub.reach(state.revision).await;
-    let Connect { claims, parameters } = connect;
-    if claims.check_revocation(&state).is_err() {
-        return Admission::NotRestored;
-    }
-    let inbox = sessions.hub.find(room, identity, None);
-    inbox.map_or(Admission::NotRestored, |inbox| {
-        Admission::Resumed(inbox, Box::new(Resuming { claims, parameters }))
-    })
 }

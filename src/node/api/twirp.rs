@@ -12,8 +12,9 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use flotilla_control::regions::removal;
 use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::{Identity, RequestId, RoomName};
+use flotilla_model::id::{Identity, NodeId, RequestId, RoomName};
 use flotilla_model::room::Room;
+use flotilla_rooms::receipt::Receipt;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
 use flotilla_signal::api::step::Next;
 use flotilla_signal::api::{
@@ -23,9 +24,11 @@ use flotilla_signal::convert::participant_info;
 use flotilla_signal::id_source::IdSource;
 use flotilla_signal::session::CommitError;
 use flotilla_signal::token::Claims;
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::body::{BodyError, discard};
@@ -36,11 +39,14 @@ use crate::audience::service::ViewerList;
 use crate::executor::Durability;
 use crate::mesh::Unreachable;
 use crate::proposal::new_request;
-use crate::receipt::Pending;
 use crate::telemetry::status_label;
 
 /// How long an API request waits for a moved participant to join its new room.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `SendData` waits until a node of this region has the message, or is declared lost.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long it waits for a node of another region, whose loss takes far longer to confirm.
+const REMOTE_DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Idempotency header. LiveKit's server SDKs repeat it in all retries of a call.
 const REQUEST_ID: &str = "x-livekit-request-id";
 /// With this request header, the node responds only after a second region has replicated the
@@ -469,12 +475,42 @@ async fn send_data(shared: &Shared, send: &SendData) -> Result<Vec<u8>, ApiError
         .find(room, &[], send.unknown_sids(room))
         .await?;
     let viewers = viewers.into_iter().map(|one| Identity(one.identity));
-    let message = Arc::new(send.message(room, viewers.collect())?);
+    let message = send.message(room, viewers.collect())?;
     hub.reach(state.revision).await;
-    if hub.is_new_nonce(&send.room, send.nonce) {
-        hub.distribute(&send.room, message, Pending::default());
+    let is_reliable = !message.channel.is_lossy();
+    let mut deliveries = Vec::new();
+    hub.send_from_api(&send.room, message, |node| {
+        is_reliable.then(|| {
+            let (stored, is_stored) = oneshot::channel();
+            deliveries.push(await_delivery(shared, node, is_stored));
+            Receipt::new(move || _ = stored.send(()))
+        })
+    });
+    // The caller's next message may go through another node, and must not overtake this one.
+    if join_all(deliveries).await.contains(&false) {
+        let text = "a node with recipients has not confirmed the message; repeat the call with the same nonce";
+        return Err(ApiError::new(Code::Unavailable, text));
     }
     Ok(send.finish())
+}
+
+/// Returns whether `node` has a message. A lost one needs none, because its clients get a replay.
+async fn await_delivery(shared: &Shared, node: NodeId, is_stored: oneshot::Receiver<()>) -> bool {
+    let Some(boot) = shared.group.state().nodes.get(&node).map(|one| one.boot) else {
+        let _ = timeout(REMOTE_DELIVERY_TIMEOUT, is_stored).await;
+        return true;
+    };
+    let ended = async {
+        if is_stored.await.is_err() {
+            let is_lost = |state: &flotilla_model::State| {
+                state
+                    .node(node)
+                    .is_none_or(|one| one.state.is_lost() || one.boot != boot)
+            };
+            shared.group.watch_until(is_lost).await;
+        }
+    };
+    timeout(DELIVERY_TIMEOUT, ended).await.is_ok()
 }
 
 fn check_rate(shared: &Shared, command: &Command) -> Result<(), ApiError> {
@@ -507,7 +543,7 @@ async fn perform_rpc(shared: &Shared, rpc: &Rpc) -> Result<Vec<u8>, ApiError> {
     let hub = &shared.sessions.hub;
     hub.reach(state.revision).await;
     let answer = hub.calls().expect(rpc.caller.clone());
-    hub.distribute(&rpc.room, Arc::new(rpc.message.clone()), Pending::default());
+    hub.send_from_api(&rpc.room, rpc.message.clone(), |_| None);
     let left = async {
         // The log does not show when a viewer leaves, so that call times out.
         shared

@@ -104,7 +104,6 @@ async fn serve(group: &Group, poster: &Poster, receiver: &Receiver) {
     let mut delivered = Vec::new();
     let mut refused = Vec::new();
     let mut posts = FuturesUnordered::new();
-    // A refusal waits for the end of a rolling upgrade, so it must not block confirmations.
     let mut confirming = FuturesUnordered::new();
     let mut refusing = FuturesUnordered::new();
     while let Some(events) = queue(&group.state())

@@ -198,10 +198,10 @@ async fn create(
         return Ok(response);
     }
     check_playback(shared, &connect).await?;
-    if let Some(response) = shared.serve_elsewhere(&connect, parts, given).await {
+    if let Some(response) = shared.serve_elsewhere(&connect, parts, given, false).await {
         return Ok(response);
     }
-    let connect = rtc::check(shared, connect)?;
+    rtc::check(shared, &connect)?;
     shared.joins.take()?;
     // `/w/RESOURCE` would look like a stream key.
     let base = if path == "/w" { "/whip/v1" } else { &path };

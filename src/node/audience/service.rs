@@ -10,6 +10,7 @@ use flotilla_model::id::{Identity, NodeId, ParticipantSid, RequestId, RoomName, 
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 use flotilla_raft::{Lane, PeerChannel};
+use flotilla_rooms::Released;
 use flotilla_signal::convert::participant_info;
 use flotilla_signal::proto::ParticipantInfo;
 use flotilla_signal::session::CommitError;
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::Audience;
-use crate::hub::rooms::Released;
 use crate::mesh::Unreachable;
 use crate::mesh::proto::viewers_client::ViewersClient;
 use crate::mesh::proto::viewers_server::Viewers;

@@ -8,14 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use flotilla_config::{BusConfig, Config, RedisConfig, RedisLogin, RedisTls, RedisTopology};
+use flotilla_config::{BusConfig, Config, RedisConfig, RedisLogin, RedisTls, RedisTopology, files};
 use flotilla_control::single::{Announcement, Reaction};
 use flotilla_signal::api::worker::CallError;
 use futures_util::StreamExt as _;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, Value, cmd};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -93,7 +92,7 @@ impl Bus {
             if lock(&redis.publisher).take().is_some() {
                 logged.clear();
             }
-            let error = format!("{error:#}");
+            let error = files::describe(&format_args!("{error:#}"));
             if logged.insert(error.clone()) {
                 warn!(
                     address,
@@ -183,6 +182,7 @@ impl Redis {
         let server = within(TIMEOUT, self.locate(address)).await?;
         let (mut publisher, login) =
             within(TIMEOUT, self.connect(&server, &self.config.login)).await?;
+        self.check_primary(&mut publisher).await?;
         let subscribe = async {
             let mut subscriber = PubSub::new(&login, self.open(&server).await?).await?;
             subscriber.ping::<()>().await?;
@@ -244,7 +244,7 @@ impl Redis {
             loop {
                 sleep(CHECK_INTERVAL).await;
                 within(TIMEOUT, subscriber.ping::<()>()).await?;
-                within(TIMEOUT, cmd("PING").exec_async(&mut publisher)).await?;
+                self.check_primary(&mut publisher).await?;
                 ensure!(
                     self.current_master()
                         .await
@@ -281,6 +281,19 @@ impl Redis {
             bail!("Redis has closed the connection")
         };
         tokio::select! { failure = check => failure, failure = receive => failure }
+    }
+
+    /// Fails if the server is silent, or a replica. That accepts `PUBLISH`, but passes nothing to its primary.
+    async fn check_primary(&self, connection: &mut MultiplexedConnection) -> anyhow::Result<()> {
+        // An error is an answer too, because an ACL may lack the command.
+        let role = within(TIMEOUT, connection.send_packed_command(&cmd("ROLE"))).await?;
+        let is_replica = matches!(&role, Value::Array(parts) if parts.first() == Some(&Value::BulkString(b"slave".into())));
+        // The members of a Redis Cluster share all messages.
+        ensure!(
+            !is_replica || matches!(self.config.topology, RedisTopology::Cluster),
+            "this Redis is a replica; its address must lead to the primary"
+        );
+        Ok(())
     }
 
     /// Opens a connection to the server that has `key`.
@@ -409,30 +422,17 @@ fn settings(login: &RedisLogin) -> RedisConnectionInfo {
 }
 
 fn connector(tls: &RedisTls) -> anyhow::Result<TlsConnector> {
-    let certificates = |key: &str, path: &str| {
-        let all =
-            CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        all.ok().filter(|all| !all.is_empty()).with_context(|| {
-            format!("redis.tls.{key}: cannot read a PEM certificate from {path:?}")
-        })
-    };
     let builder = client_builder(match tls.ca_cert_file.as_str() {
         _ if tls.insecure => Trust::Any,
         "" => Trust::System,
-        path => Trust::Roots(certificates("ca_cert_file", path)?),
+        path => Trust::Roots(files::certificates(path.as_ref()).context("redis.tls.ca_cert_file")?),
     });
     let config = if tls.client_cert_file.is_empty() {
         builder.with_no_client_auth()
     } else {
-        let problem =
-            "redis.tls.client_key_file must be a PEM file with the key of client_cert_file";
-        let key = PrivateKeyDer::from_pem_file(&tls.client_key_file).context(problem)?;
-        builder
-            .with_client_auth_cert(
-                certificates("client_cert_file", &tls.client_cert_file)?,
-                key,
-            )
-            .context(problem)?
+        let identity = files::identity(tls.client_cert_file.as_ref(), tls.client_key_file.as_ref());
+        let (chain, key) = identity.context("redis.tls.client_cert_file and client_key_file")?;
+        builder.with_client_auth_cert(chain, key)?
     };
     Ok(Arc::new(config).into())
 }

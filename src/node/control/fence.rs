@@ -116,7 +116,6 @@ impl Fence {
                         "the lease remains expired; clients are asked to resume elsewhere"
                     );
                 }
-                self.mesh.liveness().record_redirect();
                 // Broadcast again, to reach the sessions created since the lease expired.
                 self.hub.broadcast(|| Message::LeaseExpired);
                 self.hub.broadcast(|| Message::Drain);
@@ -156,6 +155,7 @@ impl Fence {
             info!("lease acquired");
             self.config.metrics.lease_held.set(1);
             self.lease_held = true;
+            self.hub.with_rooms(|rooms, _| rooms.handle_lease_renewed());
             self.hub.broadcast(|| Message::LeaseRenewed);
         }
     }

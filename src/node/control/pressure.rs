@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::health::{HealthCheck, HealthSample};
-use flotilla_control::liveness::table::is_idle;
 use flotilla_control::pressure::sickness::{Sickness, Signs};
 use flotilla_control::pressure::{
-    Cause, CpuLimit, FULL, MAX, OVERLOADED, Pressure, Resources, SPARE, Sample,
+    CORES_MIN, Cause, FULL, MAX, OVERLOADED, Pressure, Resources, SPARE, Sample,
 };
 use flotilla_model::cluster::NodeState;
 use flotilla_raft::interval::aligned_interval;
@@ -38,9 +37,7 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>, configured_budget: 
     let mut reading: Option<JoinHandle<Resources>> = None;
     let mut read_at = None;
     let mut logged = (0, Instant::now());
-    if !is_idle(&node.group.state()) {
-        node.gauge().expect_rooms(Instant::now());
-    }
+    let mut has_warned = false;
     let mut interval = aligned_interval(INTERVAL);
     loop {
         interval.tick().await;
@@ -58,7 +55,7 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>, configured_budget: 
             session_wait: session_wait.sample(&node, sessions),
             commits_percent: node.backlog().percent(now),
             sickness: sickness.update(now, signs),
-            cpu_time: resources::cpu_time().unwrap_or_default(),
+            cpu_time: resources::cpu_time(),
         };
         let mut gauge = node.gauge();
         if let Some(Ok(resources)) = reading
@@ -67,18 +64,20 @@ pub async fn watch(node: Arc<Sessions>, data_dir: Arc<Path>, configured_budget: 
         {
             node.group
                 .set_state_budget(state_budget(configured_budget, &resources));
-            gauge.sample_resources(now, resources);
+            gauge.sample_resources(resources);
+            if let Some(cores) = resources.cores.filter(|cores| *cores < CORES_MIN)
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                warn!(
+                    cores,
+                    "the CPU limit is below half a core, so this node may refuse or lose calls; raise or remove it"
+                );
+            }
         }
         gauge.sample(now, sample);
-        let has_lost_node = (node.group.state().nodes.values()).any(|one| one.state.is_lost());
-        gauge.sample_region(now, has_lost_node);
-        let shedding = gauge.shedding(node.blocks_turns());
         for shard in node.shards.handles() {
-            shard.load().set_quota(gauge.read_pause(), shedding);
+            shard.load().set_saves_cpu(gauge.saves_cpu());
         }
-        let cpu_limit = gauge.cpu_limit(now);
-        node.group.set_at_cpu_limit(cpu_limit != CpuLimit::Below);
-        node.hub.mesh().liveness().set_cpu_limit(cpu_limit);
         let pressure = gauge.pressure(sessions);
         for cause in Cause::ALL {
             let metric = node

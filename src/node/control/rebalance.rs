@@ -41,7 +41,10 @@ pub async fn watch(node: Arc<Sessions>, drain_others: impl Fn()) {
             } else {
                 Reason::Pause
             };
-            if node.has_spare_peer() {
+            if targets(&state, id, Reason::Load, &pressure_of)
+                .next()
+                .is_some()
+            {
                 (reason, of_shards(|report| &report.rooms_to_move))
             } else {
                 (reason, paused)

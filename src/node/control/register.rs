@@ -46,20 +46,6 @@ pub async fn register(group: &Group, record: Node) -> anyhow::Result<()> {
 
 /// Makes one attempt to register this node in the replicated state.
 pub(super) async fn attempt(group: &Group, record: &Node) -> Result<(), ProposeError> {
-    let put = |record| group.propose(new_request(), Command::PutNode(record));
-    match put(record.clone()).await {
-        Err(ProposeError::UpgradePending { .. }) => {
-            warn!(
-                "other nodes have an older version; restart this node after their upgrade, so that rtc.standby_candidate, cluster.may_vote and cluster.seeds take effect"
-            );
-            put(Node {
-                voting: None,
-                standby_addresses: Vec::new(),
-                ..record.clone()
-            })
-            .await
-            .map(drop)
-        }
-        result => result.map(drop),
-    }
+    let command = Command::PutNode(record.clone());
+    group.propose(new_request(), command).await.map(drop)
 }

@@ -13,6 +13,7 @@ use axum::extract::ws::{CloseFrame, Message as Frame, WebSocket};
 use bytes::Bytes;
 use flotilla_model::id::UnixMillis;
 use flotilla_net::memory::{Budget, Share};
+use flotilla_rooms::Inbox as _;
 use flotilla_signal::proto::{SignalRequest, SignalResponse, signal_request};
 use flotilla_signal::session::SignalActivity;
 use flotilla_signal::wire::{self, Codec, Confirmation};
@@ -27,7 +28,7 @@ use crate::clock::wall_clock_ms;
 use crate::telemetry::Metrics;
 
 /// Maximum number of queued responses. On overflow the client is disconnected and may resume.
-const OUTGOING_MAX: usize = 1024;
+pub const OUTGOING_MAX: usize = 4096;
 /// How often the server pings a silent client. SDKs send their own pings more often.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// For this long after a signalling request, the connection task passes pings to the session

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use flotilla_model::State;
-use flotilla_model::cluster::Formats;
+use flotilla_model::cluster::{Formats, Node};
 use flotilla_model::id::{BootId, NodeId, Region};
 use flotilla_raft::{Channels, Lane};
 use thiserror::Error;
@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::proto::mesh_client::MeshClient;
 use super::proto::{EnrollReply, EnrollRequest};
 use super::{Mesh, VERSION};
-use crate::clock::wall_clock_ms;
+use crate::clock::{wait_until, wall_clock_ms};
 use crate::secret::{self, Secrets};
 
 /// How long a node must be unresponsive before a node at another address may enroll with the same
@@ -25,15 +25,16 @@ const NODE_ID_REUSE_AFTER: Duration = Duration::from_secs(2);
 /// Timeout for a seed node's response to an enrollment request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The log version of the previous release. This one opens older data, but runs beside no older node.
+pub const PEER_VERSION_MIN: u8 = 18;
+
 /// The reason for rejecting an enrollment. The text is shown to the operator.
 #[derive(Debug, Error)]
 pub enum Refusal {
     /// The two nodes have different inter-node protocol versions.
     #[error(
-        "incompatible builds: the connecting node has mesh version {}, the cluster has {}: run the same \
-         build on all nodes (see docs/upgrading.md)",
-        version_text(*caller),
-        version_text(*cluster)
+        "incompatible builds: the connecting node has mesh version {caller}, the cluster has {cluster}: run the same \
+         build on all nodes (see docs/upgrading.md)"
     )]
     MeshVersion {
         /// The version of the connecting node.
@@ -102,6 +103,12 @@ pub enum Refusal {
         /// The highest Raft log format version that the enrolling node supports.
         reads: u8,
     },
+    /// A node is older than [`PEER_VERSION_MIN`].
+    #[error(
+        "node {0} runs version 0.1.0, which cannot run beside a version after 0.2.0: install 0.2.0 on all nodes first \
+         (see docs/upgrading.md)"
+    )]
+    SkippedRelease(NodeId),
     /// The cluster-wide settings differ.
     #[error(
         "settings that must be equal on all nodes differ from this cluster's: set {0}, as on the other nodes"
@@ -114,9 +121,10 @@ impl From<Refusal> for Status {
     /// two nodes, of which either may be at fault.
     fn from(refusal: Refusal) -> Self {
         let code = match refusal {
-            Refusal::Duplicate { .. } | Refusal::OtherRegion { .. } | Refusal::TooOld { .. } => {
-                Code::PermissionDenied
-            }
+            Refusal::Duplicate { .. }
+            | Refusal::OtherRegion { .. }
+            | Refusal::TooOld { .. }
+            | Refusal::SkippedRelease(_) => Code::PermissionDenied,
             Refusal::MeshVersion { .. }
             | Refusal::OtherName { .. }
             | Refusal::OtherCluster { .. }
@@ -187,9 +195,9 @@ impl Enrollment {
             return Err(Refusal::Settings(differing.join(", ")));
         }
         let state = (self.state)();
-        check_formats(&request.version, &state)?;
-        let region = Region::from(request.region.as_str());
         let node = NodeId(request.node);
+        check_formats(node, &request.version, &state)?;
+        let region = Region::from(request.region.as_str());
         if let Some(known) = state.node(node).filter(|known| known.region != region) {
             return Err(Refusal::OtherRegion {
                 node,
@@ -243,11 +251,14 @@ impl Enrollment {
 
 /// Rejects a node whose build does not support the Raft log format, because it would fail during
 /// replication.
-fn check_formats(version: &str, state: &State) -> Result<(), Refusal> {
+fn check_formats(node: NodeId, version: &str, state: &State) -> Result<(), Refusal> {
     let reads = Formats::from_label(version).map_or(0, |formats| formats.log);
     let needed = state.log_version();
     if reads < needed {
         return Err(Refusal::TooOld { needed, reads });
+    }
+    if reads < PEER_VERSION_MIN {
+        return Err(Refusal::SkippedRelease(node));
     }
     Ok(())
 }
@@ -258,15 +269,6 @@ pub(super) fn check_mesh_version(caller: u32, cluster: u32) -> Result<(), Refusa
         return Err(Refusal::MeshVersion { caller, cluster });
     }
     Ok(())
-}
-
-/// Formats an inter-node protocol version. Builds before version 7 omit the field, which protobuf
-/// decodes as 0.
-fn version_text(version: u32) -> String {
-    match version {
-        0 => "6 or older".to_owned(),
-        _ => version.to_string(),
-    }
 }
 
 fn check_clock(theirs: u64, ours: u64, skew_max: Duration) -> Result<(), Refusal> {
@@ -394,6 +396,25 @@ async fn enroll_at_seed(
     })
 }
 
+/// Checks that no node of a release before the previous one runs, among those that `state` lists.
+///
+/// # Errors
+/// Names the first such node that answers.
+pub async fn check_peers(state: &State, mesh: &Mesh) -> Result<(), Refusal> {
+    let old = || {
+        state
+            .all_nodes()
+            .filter(|node| node.formats.log < PEER_VERSION_MIN)
+    };
+    let is_known = |node: &Node| mesh.boot_of(node.id).is_some() || mesh.is_unreachable(node.id);
+    wait_until(RESPONSE_TIMEOUT, || old().all(|node| is_known(node))).await;
+    // Another boot id is that of an upgraded process, which has not registered yet.
+    match old().find(|node| mesh.boot_of(node.id) == Some(node.boot)) {
+        Some(node) => Err(Refusal::SkippedRelease(node.id)),
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -414,18 +435,23 @@ mod tests {
             state.nodes.insert(NodeId(id), Arc::new(node));
             state.clone()
         };
-        let newer = put(1, "9.0.0+log9.mesh1");
-        let refused = check_formats("0.1.0+log2.mesh1", &newer).expect_err("reads too little");
-        let text = refused.to_string();
+        let check = |version, state: &State| {
+            check_formats(NodeId(3), version, state).map_err(|why| why.to_string())
+        };
+        let newer = put(1, "9.0.0+log30.mesh1");
+        let text = check("0.2.0+log18.mesh1", &newer).expect_err("reads too little");
         assert!(
-            text.contains("version 9, your program reads up to 2"),
+            text.contains("version 30, your program reads up to 18"),
             "{text}"
         );
-        assert!(check_formats("9.0.0+log9.mesh1", &newer).is_ok());
-        // Add a node with an older build. The cluster must use a Raft log format that every member
-        // supports.
-        let mixed = put(2, "0.1.0+log2.mesh1");
-        assert!(check_formats("0.1.0+log2.mesh1", &mixed).is_ok());
+        assert_eq!(check("9.0.0+log30.mesh1", &newer), Ok(()));
+        let text = check("0.1.0+log17.mesh1", &newer).expect_err("reads too little");
+        assert!(text.contains("reads up to 17"), "{text}");
+        // The cluster uses a log format that every member reads.
+        let mixed = put(2, "0.1.0+log17.mesh1");
+        assert_eq!(check("0.2.0+log18.mesh1", &mixed), Ok(()));
+        let text = check("0.1.0+log17.mesh1", &mixed).expect_err("skips a release");
+        assert!(text.contains("install 0.2.0 on all nodes first"), "{text}");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Channels, Lane};
+use flotilla_rooms::receipt::Delivery;
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,7 +23,6 @@ use super::proto::mesh_client::MeshClient;
 use super::proto::{Frame, Heartbeat, Hello, LinkReply, LinkRequest, link_reply, link_request};
 use super::queue::{QueueReceiver, Queued};
 use super::{Body, Health, LocalNode, SharedLiveness, lock};
-use crate::receipt::Delivery;
 use crate::telemetry::Metrics;
 
 /// Maximum number of unacknowledged frames. At this limit the task stops reading its queue.
@@ -429,7 +429,7 @@ fn request(frame: Frame) -> LinkRequest {
 mod tests {
     use super::*;
     use crate::mesh::proto::Speakers;
-    use crate::receipt::Receipt;
+    use flotilla_rooms::receipt::Receipt;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     fn body(room: &str) -> Body {

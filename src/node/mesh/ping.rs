@@ -2,8 +2,7 @@
 //! head-of-line blocking.
 //!
 //! The results go into the liveness table ([`flotilla_control::liveness::table`]), which drives
-//! failure detection and self-fencing. Two healthy nodes take turns to ping each other, and pause
-//! while idle.
+//! failure detection and self-fencing.
 //!
 //! When a stream breaks, the ping task tries TCP connections to the node. Refused connections mean
 //! that the process has exited.
@@ -13,12 +12,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use flotilla_control::liveness::table::{
-    Finding, GraceRequest, HealthFault, IndirectPing, Liveness, LivenessTable, has_turn,
+    Finding, HealthFault, IndirectPing, Liveness, LivenessTable,
 };
-use flotilla_control::pressure::{Cause, CpuLimit, Pressure};
+use flotilla_control::pressure::{Cause, Pressure};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
-use flotilla_raft::{Channels, Lane, wall};
+use flotilla_raft::{Channels, Lane};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,6 +27,7 @@ use tracing::debug;
 use super::proto::mesh_client::MeshClient;
 use super::proto::{self, IndirectPingRequest, PingReply, PingRequest};
 use super::{LocalNode, Mesh, lock};
+use crate::clock::POLL_INTERVAL;
 
 /// Pings per failure timeout. One or two may be lost or late before a node is suspected.
 pub(super) const PINGS_PER_TIMEOUT: u32 = 5;
@@ -77,22 +77,6 @@ impl SharedLiveness {
         table.own_pressure = pressure;
     }
 
-    /// Sets [`LivenessTable::redirected_at`] to now.
-    pub fn record_redirect(&self) {
-        lock(&self.table).redirected_at = Some(Instant::now());
-    }
-
-    /// See [`LivenessTable::redirects`].
-    #[must_use]
-    pub fn redirects(&self) -> bool {
-        lock(&self.table).redirects(Instant::now())
-    }
-
-    /// Sets [`LivenessTable::cpu_limit`].
-    pub fn set_cpu_limit(&self, limit: CpuLimit) {
-        lock(&self.table).cpu_limit = limit;
-    }
-
     /// Records a tick of a timer with period `expected`. A late tick means that this process
     /// stalled. The stall does not count toward other nodes' failure timeouts.
     pub fn tick(&self, now: Instant, expected: Duration) {
@@ -109,13 +93,6 @@ impl SharedLiveness {
         self.answered.notified().await;
     }
 
-    /// Sets whether the region has no participants, which allows fewer pings. See
-    /// [`LivenessTable::set_idle`].
-    pub fn set_idle(&self, is_idle: bool) {
-        lock(&self.table).set_idle(is_idle);
-    }
-
-    /// Extends the failure timeouts at startup, because other nodes may still be skipping pings.
     /// See [`LivenessTable::honor_previous_grace`].
     pub fn honor_previous_grace(&self) {
         lock(&self.table).honor_previous_grace();
@@ -131,8 +108,8 @@ impl SharedLiveness {
         lock(&self.table).is_steady(Instant::now(), within)
     }
 
-    pub(super) fn is_idle_alone(&self) -> bool {
-        lock(&self.table).is_idle_alone()
+    pub(super) fn is_alone(&self) -> bool {
+        lock(&self.table).is_alone()
     }
 
     /// Records a link heartbeat from `node`, which may have arrived over a detour.
@@ -175,8 +152,6 @@ impl SharedLiveness {
         failure_timeout: Duration,
         within: Duration,
     ) -> Finding {
-        /// Interval for polling the liveness table.
-        const POLL_INTERVAL: Duration = Duration::from_millis(10);
         let request = IndirectPing {
             node,
             boot,
@@ -184,7 +159,6 @@ impl SharedLiveness {
             within,
             received_at: Instant::now(),
         };
-        lock(&self.table).end_grace(node);
         loop {
             let finding = lock(&self.table).find(&request, Instant::now());
             if let Some(finding) = finding {
@@ -210,62 +184,21 @@ pub(super) async fn indirect_ping(
     Some(reply.into_inner().finding().into())
 }
 
-/// Returns the microseconds since `started`, the start of the ping stream. The other node echoes
-/// this timestamp.
-fn token(started: Instant) -> u64 {
-    u64::try_from(started.elapsed().as_micros()).unwrap_or_default()
-}
-
-/// The receiving end of one stream of pings.
-pub(super) struct Responder {
-    mesh: Mesh,
-    started: Instant,
-}
-
-impl Responder {
-    pub(super) fn new(mesh: Mesh) -> Self {
-        Self {
-            mesh,
-            started: Instant::now(),
-        }
-    }
-
-    /// Records a ping in the liveness table and returns the reply. If `request` only acknowledges
-    /// an earlier reply, records that and returns `None`.
-    pub(super) fn respond(&self, request: &PingRequest) -> Option<PingReply> {
+impl Mesh {
+    /// Records a ping in the liveness table and returns the reply.
+    pub(super) fn answer_ping(&self, request: &PingRequest) -> PingReply {
         let node = NodeId(request.node);
-        let boot = BootId(request.boot);
-        let liveness = self.mesh.liveness_of(node);
-        let own = &self.mesh.shared.own;
-        if let Some(token) = request.confirms {
-            let sent = self.started.checked_add(Duration::from_micros(token))?;
-            let interval = self.mesh.failure_timeout_of(node) / PINGS_PER_TIMEOUT;
-            lock(&liveness.table).record_confirmation(node, boot, sent, interval, Instant::now());
-            liveness.answered.notify_one();
-            return None;
-        }
-        let (own_fault, pressure) = self.mesh.liveness().own_condition();
-        let redirects = self.mesh.liveness().redirects();
-        let mut table = lock(&liveness.table);
-        let now = Instant::now();
-        table.record_ping(node, boot, now);
-        let wanted = if request.is_throttled {
-            Some(GraceRequest::Throttled)
-        } else {
-            request.is_idle.then_some(GraceRequest::Idle)
-        };
-        let grace = wanted.and_then(|wanted| table.grant_grace(node, boot, wanted, now));
-        Some(PingReply {
+        let own = &self.shared.own;
+        let (own_fault, pressure) = self.liveness().own_condition();
+        lock(&self.liveness_of(node).table).record_ping(node, BootId(request.boot), Instant::now());
+        PingReply {
             token: request.token,
             node: own.node.0,
             boot: own.boot.0,
             health_fault: proto::HealthFault::from(own_fault).into(),
             pressure: Some(pressure.percent),
             pressure_cause: pressure.cause as u32,
-            redirects,
-            own_token: (request.has_turn && grace.is_none()).then(|| token(self.started)),
-            grace_ms: grace.and_then(|length| length.as_millis().try_into().ok()),
-        })
+        }
     }
 }
 
@@ -340,11 +273,7 @@ impl PingTask {
             node: self.own.node.0,
             boot: self.own.boot.0,
             cluster_id: self.own.cluster_id.clone(),
-            token: token(started),
-            has_turn: false,
-            confirms: None,
-            is_idle: false,
-            is_throttled: false,
+            token: u64::try_from(started.elapsed().as_micros()).unwrap_or_default(),
         }
     }
 
@@ -356,47 +285,23 @@ impl PingTask {
         mut replies: Streaming<PingReply>,
         started: Instant,
     ) {
-        let interval = self.failure_timeout / PINGS_PER_TIMEOUT;
-        let mut due = aligned_interval(interval);
+        let mut due = aligned_interval(self.failure_timeout / PINGS_PER_TIMEOUT);
         loop {
-            let request = tokio::select! {
+            tokio::select! {
                 biased;
                 reply = replies.message() => match reply {
                     Ok(Some(reply)) if reply.node == self.node.0 => self.handle_reply(&reply, started),
                     _ => return,
                 },
-                _ = due.tick() => self.ping_if_due(interval, started),
-            };
-            if let Some(request) = request {
-                // Drop the ping if the queue is full, because earlier pings are still pending.
-                let _ = requests.try_send(request);
+                _ = due.tick() => {
+                    // Drop the ping if the queue is full, because earlier pings are still pending.
+                    let _ = requests.try_send(self.ping(started));
+                }
             }
         }
     }
 
-    fn ping_if_due(&self, interval: Duration, started: Instant) -> Option<PingRequest> {
-        let mut table = lock(&self.liveness.table);
-        let now = Instant::now();
-        if table.use_grace(self.node, now) {
-            self.liveness.answered.notify_one();
-            return None;
-        }
-        let has_turn = has_turn(self.own.node, self.node, interval, wall());
-        let may_skip = |peer: &Liveness| peer.may_skip_ping(interval, now);
-        let wanted = table.wants_grace(interval, now);
-        (has_turn || !table.of(self.node).is_some_and(may_skip)).then(|| PingRequest {
-            has_turn,
-            is_idle: wanted == Some(GraceRequest::Idle),
-            is_throttled: wanted == Some(GraceRequest::Throttled),
-            ..self.ping(started)
-        })
-    }
-
-    /// Records a ping reply, and returns an acknowledgement if the reply requests one.
-    ///
-    /// The acknowledgement renews the other node's lease, so this node must record it as alive
-    /// first.
-    fn handle_reply(&self, reply: &PingReply, started: Instant) -> Option<PingRequest> {
+    fn handle_reply(&self, reply: &PingReply, started: Instant) {
         let sent = started + Duration::from_micros(reply.token);
         let boot = BootId(reply.boot);
         self.liveness.update(self.node, |table, now| {
@@ -405,19 +310,8 @@ impl PingTask {
                 .get(reply.pressure_cause as usize)
                 .copied()
                 .unwrap_or_default();
-            table.record_pressure(
-                self.node,
-                reply.pressure.map(|percent| Pressure::new(percent, cause)),
-                reply.redirects,
-            );
-            if let Some(length) = reply.grace_ms {
-                table.begin_grace(self.node, sent, Duration::from_millis(length.into()));
-            }
+            table.record_pressure(self.node, Pressure::new(reply.pressure(), cause));
         });
         self.liveness.answered.notify_one();
-        reply.own_token.map(|token| PingRequest {
-            confirms: Some(token),
-            ..self.ping(started)
-        })
     }
 }

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use flotilla_media::backlog::Share;
 use flotilla_model::id::BootId;
 use flotilla_raft::interval::next_aligned_tick;
+use flotilla_rooms::receipt::Delivery;
 use prost::Message as _;
 use tokio::sync::Notify;
 
 use super::{Body, lock};
 use crate::clock::sleep_until;
-use crate::receipt::Delivery;
 
 /// Maximum queued bytes. Above it, new messages are dropped and counted.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -27,10 +27,8 @@ const BYTES_REPLAY_MAX: usize = BYTES_MAX / 2;
 const BYTES_LOSSY_MAX: usize = 1024 * 1024;
 /// Queued bytes above which the link is congested and applies backpressure to senders.
 const BYTES_CONGESTED: usize = 1024 * 1024;
-/// Interval of the batches. All links share its phase.
-const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// Time for a copy to get from a shard to the queue. It includes the shard's pause between two reads.
-const BATCH_LEAD: Duration = Duration::from_millis(3);
+/// Interval of the batches. All links share its phase, and the media threads tick just before.
+const BATCH_INTERVAL: Duration = flotilla_media::tick::TICK;
 /// Queued bytes at which a batch is full.
 const BATCH_BYTES: usize = 64 * 1024;
 /// Size in bytes up to which a receive log overtakes.
@@ -53,7 +51,9 @@ impl Queued {
     fn fits(&self, state: &State) -> bool {
         match &self.body {
             _ if !self.reliable => state.priority_bytes <= BYTES_LOSSY_MAX,
-            Body::Data(data) if !data.only.is_empty() => state.bytes <= BYTES_REPLAY_MAX,
+            Body::Data(data) if !data.only.is_empty() && !data.is_standby_copy() => {
+                state.bytes <= BYTES_REPLAY_MAX
+            }
             Body::Publication(_) => state.bytes <= BYTES_REPLAY_MAX,
             _ => state.bytes <= BYTES_MAX,
         }
@@ -64,7 +64,8 @@ impl Queued {
             Body::LogCopy(copy) => !copy.is_urgent,
             Body::Checkpoint(checkpoint) => checkpoint.is_periodic,
             Body::CheckpointAck(_) => true,
-            body => body.is_copy(),
+            Body::Data(data) => data.is_standby_copy() && !data.is_awaited(),
+            _ => false,
         }
     }
 
@@ -192,11 +193,6 @@ impl State {
 
 fn next_batch() -> Instant {
     next_aligned_tick(BATCH_INTERVAL).into_std()
-}
-
-/// Returns the latest time at which another thread can hand over a copy for the links' next batch.
-pub(crate) fn before_next_batch() -> Instant {
-    next_batch() - BATCH_LEAD
 }
 
 impl Queue {
@@ -455,7 +451,8 @@ mod tests {
         let guard = Arc::new(());
         let push = || {
             let held = guard.clone();
-            let receipt = crate::receipt::Receipt::new(move || panic!("confirmed {held:?}"));
+            let receipt =
+                flotilla_rooms::receipt::Receipt::new(move || panic!("confirmed {held:?}"));
             queue.push(Queued {
                 delivery: Some(receipt.delivery()),
                 ..copy()

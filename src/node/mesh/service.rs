@@ -16,13 +16,12 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::enroll::{Enrollment, check_mesh_version};
-use super::ping::Responder;
 use super::proto::indirect_ping_reply::Finding;
 use super::proto::mesh_server::Mesh;
 use super::proto::{
     Acknowledgement, ClaimReply, ClaimRequest, CrashReply, CrashRequest, EnrollReply,
     EnrollRequest, Frame, HeartbeatReply, Hello, IndirectPingReply, IndirectPingRequest, LinkReply,
-    LinkRequest, LogCopy, PingReply, PingRequest, TunnelChunk, Welcome, link_reply, link_request,
+    LinkRequest, PingReply, PingRequest, TunnelChunk, Welcome, link_reply, link_request,
 };
 use super::{Body, Inbound, LocalNode, lock, tunnel};
 use crate::telemetry::Metrics;
@@ -35,8 +34,8 @@ const ACKNOWLEDGE_EVERY: u64 = 64;
 const ACKNOWLEDGE_BYTES: usize = super::link::WINDOW_MIN / 4;
 /// Size in bytes above which a participant's receive logs stay out of the reply to a batch of claims.
 const BATCHED_LOG_BYTES: usize = 64 * 1024;
-/// Delay before acknowledging a data frame. After 25 ms, its sender would also copy the message to a standby.
-const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(10);
+/// Delay before acknowledging a data frame. After 50 ms, its sender would also copy the message to a standby.
+const ACKNOWLEDGE_DATA_AFTER: Duration = Duration::from_millis(30);
 /// Maximum acknowledgement delay for any frame.
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(50);
 /// Upper limit for the timeout that a caller requests for an indirect ping.
@@ -65,15 +64,15 @@ pub struct ServiceConfig {
     pub metrics: Arc<Metrics>,
 }
 
-/// Releases sessions that another node has taken over.
+/// Releases sessions that another node has taken over, and takes the frames that their claims depend on.
 #[tonic::async_trait]
 pub trait Claims: Send + Sync {
     /// Handles a takeover claim. Ends the participant's local session, if any, and returns the
     /// participant's stored state.
     async fn claim(&self, request: ClaimRequest) -> ClaimReply;
 
-    /// Stores a receive log for later claims.
-    fn store_log(&self, copy: LogCopy);
+    /// Handles a frame before it is acknowledged, or returns it for the queue. It must not wait.
+    fn receive(&self, inbound: Inbound) -> Option<Inbound>;
 }
 
 /// The gRPC service for inter-node links, pings, tunnels, enrollment and takeover claims.
@@ -195,8 +194,12 @@ impl Shared {
             };
             match message.and_then(|request| request.message) {
                 Some(link_request::Message::Frame(frame)) => {
-                    // A client's SACK waits for a batch, so its last frame is acknowledged at once.
-                    is_awaited |= frame.body.as_ref().is_some_and(Body::is_copy);
+                    // A client's SACK or an API call waits for these, so their batch is acknowledged at once.
+                    is_awaited |= match &frame.body {
+                        Some(Body::LogCopy(copy)) => !copy.log.is_empty(),
+                        Some(Body::Data(data)) => data.is_standby_copy() || data.is_awaited(),
+                        _ => false,
+                    };
                     let is_data = frame.sequence != 0 && matches!(frame.body, Some(Body::Data(_)));
                     if is_data && !std::mem::replace(&mut is_soon, true) {
                         due.reset_after(ACKNOWLEDGE_DATA_AFTER);
@@ -247,15 +250,9 @@ impl Shared {
             return Some(sender.sequence);
         }
         self.config.metrics.mesh_received.inc();
-        if let Some(Body::LogCopy(copy)) = frame.body {
-            // The queue would let a claim overtake an acknowledged copy.
-            self.config.claims.store_log(copy);
-        } else if let Some(body) = frame.body {
-            let inbound = Inbound {
-                from,
-                boot: sender.boot,
-                body,
-            };
+        let boot = sender.boot;
+        let inbound = frame.body.map(|body| Inbound { from, boot, body });
+        if let Some(inbound) = inbound.and_then(|one| self.config.claims.receive(one)) {
             if sequence == 0 {
                 if self.config.inbound.try_send(inbound).is_err() {
                     self.config.metrics.mesh_dropped.inc();
@@ -348,7 +345,11 @@ impl Mesh for MeshService {
             // A hostile participant can fill its logs with megabytes, which must delay no other claim.
             if !batch.is_empty() {
                 for one in batch.iter_mut().chain([&mut reply]) {
-                    let bytes: usize = one.logs.iter().map(|copy| copy.log.len()).sum();
+                    let bytes: usize = one
+                        .logs
+                        .iter()
+                        .map(|copy| copy.log.len() + copy.sent.len())
+                        .sum();
                     if bytes > BATCHED_LOG_BYTES {
                         one.logs.clear();
                         one.omits_logs = true;
@@ -373,13 +374,13 @@ impl Mesh for MeshService {
     ) -> Result<Response<Self::PingStream>, Status> {
         let shared = self.shared.clone();
         let config = &shared.config;
-        let responder = Responder::new(config.mesh.clone());
+        let mesh = config.mesh.clone();
         // End the stream on an error or on a ping from another cluster. The remote node reconnects.
         let is_ours = move |ping: &PingRequest| ping.cluster_id == shared.config.own.cluster_id;
         let replies = request
             .into_inner()
             .map_while(move |request| request.ok().filter(&is_ours))
-            .filter_map(move |request| responder.respond(&request).map(Ok));
+            .map(move |request| Ok(mesh.answer_ping(&request)));
         Ok(Response::new(Box::pin(replies)))
     }
 
@@ -433,9 +434,7 @@ impl Mesh for MeshService {
 }
 
 /// Kills this process with SIGKILL. No destructor runs and no other node is notified.
-#[expect(unsafe_code, reason = "sending SIGKILL needs libc")]
 pub fn crash() -> ! {
-    // SAFETY: no memory is involved; the call ends this process.
-    unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
+    let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
     std::process::abort()
 }

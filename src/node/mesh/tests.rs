@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_control::liveness::table::{GRACE, HealthFault};
+use flotilla_control::liveness::table::HealthFault;
 use flotilla_model::State;
 use flotilla_raft::Lane;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -26,7 +26,9 @@ struct NoClaims;
 
 #[tonic::async_trait]
 impl Claims for NoClaims {
-    fn store_log(&self, _: proto::LogCopy) {}
+    fn receive(&self, inbound: Inbound) -> Option<Inbound> {
+        Some(inbound)
+    }
 
     async fn claim(&self, request: proto::ClaimRequest) -> proto::ClaimReply {
         let log = vec![0; request.epoch as usize].into();
@@ -242,7 +244,7 @@ async fn flood_on_a_narrow_link_does_not_delay_the_receive_log_of_another_room()
     assert_eq!(receiver.next().await.sequence, 0);
     let (confirm, confirmed) = tokio::sync::oneshot::channel();
     let receipt = Receipt::new(move || _ = confirm.send(()));
-    assert!(sender.send_with_receipt(NodeId(2), copy("PA_other", 200), &receipt));
+    assert!(sender.enqueue(NodeId(2), None, copy("PA_other", 200), true, Some(&receipt)));
     drop(receipt);
     confirmed.await.expect("the standby has the log");
     let overtaken = 255 - receiver.inbound.len();
@@ -329,7 +331,7 @@ async fn detour_reaches_a_node_through_a_third_node() {
     assert_eq!(receiver.next().await.sequence, 7);
     let peer = || sender.liveness().of(NodeId(2)).expect("known");
     eventually("a heartbeat is answered", || peer().echoed.is_some()).await;
-    assert_eq!(peer().contact(), None, "pings stay direct");
+    assert_eq!(peer().answered, None, "pings stay direct");
     // The receiver also records heartbeats that arrive over the detour.
     let liveness = receiver.mesh.liveness();
     receiver
@@ -453,7 +455,7 @@ async fn node_detects_the_process_exit_of_another_node_within_400_ms() {
             .of(NodeId(2))
             .expect("the node is tracked")
     };
-    eventually("it answers", || peer().contact().is_some()).await;
+    eventually("it answers", || peer().answered.is_some()).await;
     assert_eq!(peer().boot, Some(BootId(200)));
     assert!(!peer().is_gone(Instant::now()));
     assert_eq!(peer().health_fault, None);
@@ -481,7 +483,7 @@ async fn node_detects_the_process_exit_of_another_node_within_400_ms() {
 
     other.serve().await;
     eventually("it is heard again", || {
-        !peer().is_gone(Instant::now()) && peer().contact().is_some_and(|at| at > cut)
+        !peer().is_gone(Instant::now()) && peer().answered.is_some_and(|at| at > cut)
     })
     .await;
     let find = watcher
@@ -492,76 +494,6 @@ async fn node_detects_the_process_exit_of_another_node_within_400_ms() {
         .liveness()
         .find(NodeId(2), BootId(100), FAILURE_TIMEOUT, FAILURE_TIMEOUT);
     assert_eq!(find.await, Finding::Gone, "another boot responds");
-}
-
-/// Starts nodes 1 and 2, which ping each other.
-async fn pair() -> [TestNode; 2] {
-    let sides = [TestNode::new(1).await, TestNode::new(2).await];
-    let address = |side: &TestNode| (side.mesh.shared.own.node, side.address.clone());
-    let nodes = sides.iter().map(address).collect();
-    for side in &sides {
-        side.mesh.set_nodes(&nodes);
-    }
-    sides
-}
-
-#[tokio::test]
-async fn liveness_pings_pause_while_no_node_has_participants() {
-    let sides = pair().await;
-    let peer = || {
-        sides[0]
-            .mesh
-            .liveness()
-            .of(NodeId(2))
-            .expect("the node is tracked")
-    };
-    for side in &sides {
-        side.mesh.liveness().set_idle(true);
-    }
-    let in_grace = || peer().contact() > Some(peer().last() + FAILURE_TIMEOUT);
-    eventually("a grace period replaces pings", in_grace).await;
-
-    sides[1].mesh.liveness().set_idle(false);
-    let busy = Instant::now();
-    eventually("the other node stops requesting grace periods", || {
-        peer().last() > busy + GRACE * 2 && peer().silent_from() == peer().last()
-    })
-    .await;
-    assert!(!in_grace(), "a busy node grants no grace period");
-}
-
-#[tokio::test]
-async fn each_of_two_nodes_may_skip_a_liveness_ping_after_being_pinged_by_the_other() {
-    let sides = pair().await;
-    let interval = FAILURE_TIMEOUT / ping::PINGS_PER_TIMEOUT;
-    for (side, other) in sides.iter().zip([2, 1]) {
-        let peer = || {
-            side.mesh
-                .liveness()
-                .of(NodeId(other))
-                .expect("the node is tracked")
-        };
-        let may_skip = || peer().may_skip_ping(interval, Instant::now());
-        eventually("the other node confirms replies", may_skip).await;
-    }
-}
-
-#[tokio::test]
-async fn node_asks_for_an_ack_of_its_ping_reply_only_if_the_pinging_node_offers_one() {
-    let mesh = Mesh::new(own(2), channels(SECRET), metrics());
-    let responder = ping::Responder::new(mesh);
-    let asks = |has_turn, confirms| {
-        let reply = responder.respond(&proto::PingRequest {
-            has_turn,
-            confirms,
-            ..Default::default()
-        });
-        reply.map(|reply| reply.own_token.is_some())
-    };
-    assert_eq!(asks(false, None), Some(false), "a plain ping");
-    assert_eq!(asks(true, None), Some(true));
-    assert_eq!(asks(false, Some(0)), None, "a confirmation gets no reply");
-    assert_eq!(asks(false, Some(u64::MAX)), None);
 }
 
 #[tokio::test]
@@ -604,6 +536,32 @@ async fn frozen_process_is_reported_as_unresponsive_not_exited() {
         None
     );
     drop(frozen);
+}
+
+#[tokio::test]
+async fn node_refuses_to_start_only_beside_a_running_node_of_a_skipped_release() {
+    let peer = TestNode::new(2).await;
+    let mesh = Mesh::new(own(1), channels(SECRET), metrics());
+    mesh.set_nodes(&BTreeMap::from([
+        (NodeId(2), peer.address.clone()),
+        (NodeId(3), "127.0.0.1:1".to_owned()),
+    ]));
+    // A node, the log version and boot id in its record, and whether that is refused.
+    for (id, log, boot, is_refused) in [
+        (2, 17, 200, true),
+        (2, 18, 200, false),
+        (2, 17, 199, false),
+        (3, 17, 300, false),
+    ] {
+        let mut record = flotilla_model::fixture::node(id);
+        record.formats.log = log;
+        record.boot = BootId(boot);
+        let mut state = State::default();
+        state.nodes.insert(record.id, record.into());
+        let checked = enroll::check_peers(&state, &mesh).await;
+        let advice = checked.is_err_and(|why| why.to_string().contains("install 0.2.0"));
+        assert_eq!(advice, is_refused, "node {id} with log {log}");
+    }
 }
 
 fn request() -> EnrollRequest {
@@ -673,7 +631,7 @@ async fn enrollment_error_lists_the_unreachable_seeds() {
 #[tokio::test]
 async fn node_with_an_older_protocol_version_can_neither_enroll_nor_connect() {
     let side = TestNode::new(2).await;
-    let expected = format!("mesh version 6 or older, the cluster has {VERSION}: run the same");
+    let expected = format!("mesh version 0, the cluster has {VERSION}: run the same");
     let channels = channels(SECRET);
     let seeds = [side.address.clone()];
     let old = EnrollRequest {

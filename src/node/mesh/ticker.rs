@@ -17,7 +17,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(25);
 /// Maximum tick interval.
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// The tick interval of an idle node without peers. Its lease cannot expire.
+/// The tick interval of a node without peers. Its lease cannot expire.
 const INTERVAL_ALONE: Duration = Duration::from_secs(1);
 
 /// The periodic timer of one control task. It ticks faster after a missed ping response or a stall
@@ -65,7 +65,7 @@ impl Ticker {
             self.run_soon();
         }
         // A caller starts a new wait after each event, such as a new peer's first response.
-        if !self.liveness.is_idle_alone() {
+        if !self.liveness.is_alone() {
             self.due = self
                 .due
                 .min(next_aligned_tick(INTERVAL_MAX).max(self.last + INTERVAL_MAX));
@@ -73,7 +73,7 @@ impl Ticker {
         sleep_until(self.due).await;
         let planned = self.due - self.last;
         self.last = Instant::now();
-        self.due = next_aligned_tick(if self.liveness.is_idle_alone() {
+        self.due = next_aligned_tick(if self.liveness.is_alone() {
             INTERVAL_ALONE
         } else {
             self.ping_interval.clamp(INTERVAL_MIN, INTERVAL_MAX)

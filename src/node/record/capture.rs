@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -28,7 +29,7 @@ const CHUNK_INTERVAL: Duration = Duration::from_secs(1);
 const OVERLAP: Duration = Duration::from_millis(800);
 /// Capacity of the queue from the shard: a second at 75 Mbit/s.
 const PACKETS_MAX: usize = 8192;
-/// Size of the chunks that may always wait for the store: 35 minutes of audio. Further ones need the node's shared space.
+/// Size of the chunks that may wait in memory once the node's shared space is full: 35 minutes of audio.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// The first part begins this long before its node has learnt of it, at most. The engine stores no older audio.
 const BACKDATING_MAX: Duration = Duration::from_secs(2);
@@ -119,7 +120,7 @@ impl<'a> Capture<'a> {
             chunks,
             queued_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
             channels: operation.recording.as_ref()?.channels.clone(),
-            video: (output.track.as_ref())
+            video: (output.job.recording.track.as_ref())
                 .filter(|track| Codec::of_video(&track.mime).is_some())
                 .map(|track| (None, track.mime.clone())),
             announced: BTreeSet::new(),
@@ -304,13 +305,14 @@ impl<'a> Capture<'a> {
                     .clone()
                     .try_acquire_many_owned(chunk.media.bytes.len() as u32)
             };
-            let space = take(&self.queued_bytes).or_else(|_| take(&self.egress.node.queued_bytes));
-            let _space = space.map_err(|_| ApiError::new(Code::Unavailable, "the store or disk is down or too slow: the recording has ended with over 32 MiB waiting"))?;
+            let space = take(&self.egress.node.queued_bytes).or_else(|_| take(&self.queued_bytes));
+            let space = space.map_err(|_| ApiError::new(Code::ResourceExhausted, "the disk is full or too slow, and no store takes the media: over 32 MiB wait in memory"))?;
+            self.output.has_media.store(true, Ordering::Relaxed);
             // A writer that has failed reports that itself.
             let _ = self.chunks.send(Queued {
                 start: wall.after(chunk.start.as_millis() as u64),
                 chunk,
-                _space,
+                space,
             });
         }
         // After an error the recorder is gone, because no chunk may follow a missing one.

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
-use http::{StatusCode, header};
+use http::{Method, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::client::legacy;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -14,12 +14,19 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
     HttpResponse, HttpService,
 };
+use tokio::time::timeout;
 
 use crate::connector::{AddressPolicy, Connector, Proxies};
 
-/// Timeout for a request without a body. A body adds a second for each [`BYTES_PER_SECOND`].
+/// Longest wait for a response's head. A request's body adds a second for each [`BYTES_PER_SECOND`].
 const TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 50_000;
+/// The same for the request that joins an upload's parts, which can take minutes.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(300);
+/// Longest silence within a response's body. S3 sends white space while it joins the parts.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Longest time for a whole response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Common servers close an idle connection after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -55,9 +62,9 @@ impl Failure {
             .is_some_and(|status| matches!(status.as_u16(), 403 | 405 | 501))
     }
 
-    /// Describes why the machine's cloud role has given no credentials. Its service may return.
-    pub(super) fn of_role(error: &object_store::Error) -> Self {
-        let cause = Self::of(error).text.replace("the store", "its service");
+    /// Describes why the machine's cloud role has given no credentials. Its service may return, whatever it answers.
+    fn of_role(&self) -> Self {
+        let cause = self.text.replace("the store", "its service");
         Self {
             text: format!("cannot get the machine's cloud role: {cause}"),
             status: None,
@@ -117,6 +124,8 @@ pub(super) struct Client {
     policy: AddressPolicy,
     /// Created on first use, because it loads the system's root certificates.
     pool: Arc<OnceLock<Pool>>,
+    /// Whether it asks for the credentials of a cloud role.
+    is_for_role: bool,
 }
 
 type Pool = (legacy::Client<Connector, HttpRequestBody>, Arc<Proxies>);
@@ -132,6 +141,15 @@ impl Client {
         Self {
             policy,
             pool: Arc::default(),
+            is_for_role: false,
+        }
+    }
+
+    /// Returns the client for the service that gives the machine's cloud role its credentials.
+    pub(super) fn for_role(&self) -> Self {
+        Self {
+            is_for_role: true,
+            ..self.clone()
         }
     }
 
@@ -158,33 +176,68 @@ impl Client {
                 .headers_mut()
                 .insert(header::PROXY_AUTHORIZATION, credentials);
         }
-        let (head, body) = pool
-            .request(request)
-            .await
+        let is_batch = has_parameter(&request, "comp=batch");
+        let is_completion = has_parameter(&request, "comp=blocklist")
+            || request.method() == Method::POST && has_parameter(&request, "uploadId=");
+        let time = if is_completion {
+            COMPLETION_TIMEOUT
+        } else {
+            TIMEOUT
+                + Duration::from_secs((request.body().content_length() / BYTES_PER_SECOND) as u64)
+        };
+        let (head, body) = within(time, pool.request(request))
+            .await?
             .map_err(|error| Failure::unreachable(&error))?
             .into_parts();
-        let body = Limited::new(body, RESPONSE_BYTES_MAX)
-            .collect()
-            .await
-            .map_err(|error| Failure::unreachable(&*error))?
-            .to_bytes();
-        if !head.status.is_success() {
-            return Err(Failure::refused(head.status, &body));
+        let mut frames = Limited::new(body, RESPONSE_BYTES_MAX);
+        let mut body = Vec::new();
+        while let Some(frame) = within(SILENCE_MAX, frames.frame()).await? {
+            let frame = frame.map_err(|error| Failure::unreachable(&*error))?;
+            body.extend_from_slice(&frame.into_data().unwrap_or_default());
         }
-        Ok(HttpResponse::from_parts(head, body.into()))
+        // Azure answers a deletion with 202, and puts its real status into the body.
+        let status = if is_batch { inner_status(&body) } else { None };
+        match status.unwrap_or(head.status) {
+            status if status.is_success() => Ok(HttpResponse::from_parts(head, body.into())),
+            status => Err(Failure::refused(status, &body)),
+        }
     }
+}
+
+async fn within<T>(time: Duration, step: impl Future<Output = T>) -> Result<T, Failure> {
+    timeout(time, step)
+        .await
+        .map_err(|elapsed| Failure::unreachable(&elapsed))
+}
+
+/// Whether a parameter of the request's query begins with `text`.
+pub(super) fn has_parameter(request: &HttpRequest, text: &str) -> bool {
+    let query = request.uri().query().unwrap_or_default();
+    query.split('&').any(|one| one.starts_with(text))
+}
+
+/// Returns the status of the first response in the body of a batch.
+fn inner_status(body: &[u8]) -> Option<StatusCode> {
+    let (_, rest) = str::from_utf8(body).ok()?.split_once("\nHTTP/1.1 ")?;
+    rest.get(..3)?.parse().ok()
 }
 
 #[tonic::async_trait]
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let time = TIMEOUT
-            + Duration::from_secs((request.body().content_length() / BYTES_PER_SECOND) as u64);
-        let result = tokio::time::timeout(time, self.send(request)).await;
-        result
-            .unwrap_or_else(|elapsed| Err(Failure::unreachable(&elapsed)))
-            .map_err(|failure| HttpError::new(HttpErrorKind::Unknown, failure))
+        let result = within(RESPONSE_TIMEOUT, self.send(request)).await.flatten();
+        result.map_err(|failure| {
+            failed(if self.is_for_role {
+                failure.of_role()
+            } else {
+                failure
+            })
+        })
     }
+}
+
+pub(super) fn failed(error: impl Error + Send + Sync + 'static) -> HttpError {
+    HttpError::new(HttpErrorKind::Unknown, error)
 }
 
 impl HttpConnector for Client {

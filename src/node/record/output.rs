@@ -1,29 +1,26 @@
 //! Stores a recording's chunks, and makes its final file and manifest.
 //!
-//! In a folder, each part is a file. In a store, each chunk is a temporary object, and the last node joins them.
-//! If the bucket or its credentials permit no temporary objects, each part is one upload.
+//! In a folder, each part is a file. In a store, the last node joins the temporary objects of all parts.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_model::id::UnixMillis;
-use flotilla_model::operation::Stage;
-use flotilla_model::recording::RecordedTrack;
 use flotilla_record::{Chunk, ChunkName, Container, Edit, Format, Joiner};
 use flotilla_signal::api::egress::recording::{self, Change, FileInfo, Plan};
 use flotilla_signal::api::{ApiError, Code};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
+use super::spool::Job;
 use super::store::{Bucket, REQUESTS_MAX, Upload};
-use super::{Egress, internal};
-
-/// Number of chunks that a previous node may add without getting a file of its own.
-const LATE_CHUNKS_MAX: usize = 3;
+use super::{Egress, internal, on_disk};
 
 /// A chunk on its way to the store.
 pub(super) struct Queued {
@@ -31,18 +28,19 @@ pub(super) struct Queued {
     /// The time of the part's first sample.
     pub(super) start: UnixMillis,
     /// Counts the chunk's bytes against the limit of its queue.
-    pub(super) _space: OwnedSemaphorePermit,
+    pub(super) space: OwnedSemaphorePermit,
 }
 
-type Queue = mpsc::UnboundedReceiver<Queued>;
+pub(super) type Queue = mpsc::UnboundedReceiver<Queued>;
 
 pub(super) struct Output {
-    egress: Egress,
+    pub(super) egress: Egress,
     pub(super) plan: Plan,
-    pub(super) track: Option<RecordedTrack>,
+    pub(super) job: Job,
     pub(super) format: Format,
-    filename: String,
-    bucket: Option<Bucket>,
+    pub(super) bucket: Option<Bucket>,
+    /// Whether this process has recorded a chunk.
+    pub(super) has_media: AtomicBool,
     /// The last result of [`Self::measure_disk`].
     spare_bytes: Mutex<Option<u64>>,
 }
@@ -67,21 +65,16 @@ fn file_info(
 }
 
 impl Output {
-    pub(super) fn new(egress: Egress, plan: Plan, filename: String) -> Result<Self, ApiError> {
-        recording::check_path(&filename)?;
-        let track = egress
-            .node
-            .runner
-            .state()
-            .operation(&egress.id)
-            .and_then(|one| one.recording.as_ref()?.track.clone());
-        let temporary = recording::sibling(&filename, &format!("{}.tmp", egress.id));
+    pub(super) fn new(egress: Egress, job: Job) -> Result<Self, ApiError> {
+        recording::check_path(&job.filename)?;
+        let plan = (egress.node.runner).decide(|context| Plan::open(context, &job.recording))?;
+        let temporary = recording::sibling(&job.filename, &format!("{}.tmp", egress.id));
         let bucket = plan
             .store
             .as_ref()
             .map(|store| Bucket::new(egress.clone(), store, plan.has_default_store, &temporary))
             .transpose()?;
-        let layout = plan.layout(track.as_ref());
+        let layout = plan.layout(job.recording.track.as_ref());
         let format = Format {
             container: Container::from_extension(layout.extension),
             has_audio: layout.has_audio,
@@ -90,10 +83,10 @@ impl Output {
         Ok(Self {
             egress,
             plan,
-            track,
+            job,
             format,
-            filename,
             bucket,
+            has_media: AtomicBool::new(false),
             spare_bytes: Mutex::default(),
         })
     }
@@ -103,7 +96,7 @@ impl Output {
         if self.bucket.is_some() {
             return None;
         }
-        let path = self.local_path(&self.filename).ok()?;
+        let path = self.local_path(&self.job.filename).ok()?;
         let spare = self.egress.node.spare_bytes(path).await;
         *self.spare_bytes.lock().ok()? = spare;
         spare
@@ -117,18 +110,13 @@ impl Output {
     /// Stores this node's part, until its queue closes or an error ends the recording.
     pub(super) async fn write_part(self: Arc<Self>, queue: Queue) {
         let filename = recording::next_part(&self.egress.info());
-        let written = match &self.bucket {
-            None => self.write_file(&filename, queue).await,
-            Some(bucket) => match bucket.can_join().await {
-                Ok(true) => self.write_chunks(bucket, queue).await,
-                Ok(false) => self.write_object(bucket, &filename, queue).await,
-                Err(error) => Err(error),
-            },
-        };
-        self.egress.check(written).await;
+        match &self.bucket {
+            Some(bucket) => self.store_part(bucket, &filename, queue).await,
+            None => _ = (self.egress.check(self.write_file(&filename, queue).await)).await,
+        }
     }
 
-    fn report_start(&self, filename: &str, start: UnixMillis, location: String) {
+    pub(super) fn report_start(&self, filename: &str, start: UnixMillis, location: String) {
         self.egress.report(Change::File(file_info(
             filename,
             start,
@@ -164,7 +152,7 @@ impl Output {
             let Queued {
                 chunk,
                 start,
-                _space,
+                space: _space,
             } = queued;
             let offset = stored.size as u64;
             let grown = file_info(
@@ -200,119 +188,7 @@ impl Output {
         result.and(synced)
     }
 
-    async fn write_chunks(&self, bucket: &Bucket, mut queue: Queue) -> Result<(), ApiError> {
-        let mut index = 0;
-        let mut first = None::<(ChunkName, bytes::Bytes)>;
-        while let Some(Queued {
-            chunk,
-            start,
-            _space,
-        }) = queue.recv().await
-            && !chunk.media.bytes.is_empty()
-        {
-            let name = ChunkName {
-                start_ms: start.0,
-                index,
-                duration_ms: chunk.duration.as_millis() as u32,
-            };
-            let Edit { bytes, header } = chunk.media;
-            // The header changes when a track begins late. The joiner reads it from the first chunk, so that object
-            // is written again.
-            if let Some((name, beginning)) = &mut first
-                && !header.is_empty()
-            {
-                *beginning = [&header, &beginning[header.len()..]].concat().into();
-                bucket.put_chunk(*name, beginning.clone()).await?;
-            }
-            bucket.put_chunk(name, bytes.clone()).await?;
-            if index == 0 {
-                first = Some((name, bytes));
-                self.report_start(&self.filename, start, String::new());
-            }
-            index += 1;
-        }
-        match first {
-            Some((name, bytes)) => self.store_rest(bucket, name, bytes).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Handles the chunks that this node has added after another has made the file. A frozen node adds a
-    /// few, which are deleted. An isolated region can add a whole call, which gets its own file.
-    async fn store_rest(
-        &self,
-        bucket: &Bucket,
-        first: ChunkName,
-        header: bytes::Bytes,
-    ) -> Result<(), ApiError> {
-        // While another node finishes the recording, it may still join this part's chunks. So this node waits, and
-        // then handles those that remain.
-        let Egress { node, id, .. } = &self.egress;
-        node.read().await;
-        node.group()
-            .watch_until(|state| {
-                self.egress.own(state).is_some()
-                    || state
-                        .operation(id)
-                        .is_none_or(|one| one.stage != Stage::Ending)
-            })
-            .await;
-        let mut names = bucket.list_chunks().await?;
-        names.retain(|name| name.start_ms == first.start_ms);
-        // The other node deletes the chunks that it has joined. If the first one remains and no file exists, a later
-        // join takes this part.
-        let has_header = names.first() == Some(&first);
-        if has_header && !self.is_joined() {
-            return Ok(());
-        }
-        if names.len() > LATE_CHUNKS_MAX {
-            // The joiner can read a part only with its first chunk, which has the container's header.
-            if !has_header {
-                bucket.put_chunk(first, header).await?;
-                names.insert(0, first);
-            }
-            let filename =
-                recording::with_suffix(&self.filename, &format!("rest{}", first.start_ms));
-            tracing::warn!(
-                filename,
-                "another node has ended this recording; the rest gets its own file"
-            );
-            self.join(bucket, &filename, &names).await?;
-        }
-        bucket.delete_chunks(names).await
-    }
-
-    async fn write_object(
-        &self,
-        bucket: &Bucket,
-        filename: &str,
-        mut queue: Queue,
-    ) -> Result<(), ApiError> {
-        let mut upload = bucket.upload(filename, self.format.container.content_type())?;
-        upload.check().await?;
-        tracing::warn!(
-            "the bucket or its credentials permit no temporary objects, so a crash loses this node's part"
-        );
-        let mut times = None;
-        while let Some(Queued {
-            chunk,
-            start,
-            _space,
-        }) = queue.recv().await
-        {
-            if times.replace((start, chunk.duration)).is_none() {
-                self.report_start(filename, start, String::new());
-            }
-            upload.edit(&chunk.media).await?;
-            upload.edit(&chunk.index).await?;
-        }
-        match times {
-            Some((start, duration)) => self.complete(upload, filename, start, duration).await,
-            None => Ok(()),
-        }
-    }
-
-    async fn complete(
+    pub(super) async fn complete(
         &self,
         upload: Upload<'_>,
         filename: &str,
@@ -328,7 +204,7 @@ impl Output {
         Ok(())
     }
 
-    fn is_joined(&self) -> bool {
+    pub(super) fn is_joined(&self) -> bool {
         self.egress
             .info()
             .file_results
@@ -341,7 +217,7 @@ impl Output {
         if let Some(bucket) = &self.bucket
             && bucket.can_join().await?
         {
-            let names = bucket.list_chunks().await?;
+            let names = bucket.list_settled_chunks().await?;
             // Chunks are deleted only after the file is in the log. So the list is complete if this read shows no file.
             if self.egress.own(&*self.egress.node.read().await).is_none() {
                 return Ok(String::new());
@@ -359,10 +235,10 @@ impl Output {
                     Some(first) if !is_later => first.filename.clone(),
                     _ => recording::next_part(&info),
                 };
-                self.join(bucket, &filename, &names).await?;
+                (self.join(bucket, &filename, &names, |name| bucket.get_chunk(name))).await?;
             }
             // The file is complete, so remaining temporary objects do not fail the egress.
-            if let Err(error) = bucket.delete_chunks(names).await {
+            if let Err(error) = bucket.clean_up(names).await {
                 self.egress
                     .commit(Change::Warn(format!(
                         "temporary objects remain: {}",
@@ -375,8 +251,8 @@ impl Output {
         if !self.plan.has_manifest || info.file_results.is_empty() {
             return Ok(String::new());
         }
-        let name = recording::sibling(&self.filename, &format!("{}.json", info.egress_id));
-        let manifest = self.plan.manifest(&info, self.track.as_ref());
+        let name = recording::sibling(&self.job.filename, &format!("{}.json", info.egress_id));
+        let manifest = self.plan.manifest(&info, self.job.recording.track.as_ref());
         let Some(bucket) = &self.bucket else {
             return on_disk(&self.local_path(&name)?, move |path| {
                 create(path)?
@@ -390,18 +266,20 @@ impl Output {
         Ok(upload.complete().await?.1)
     }
 
-    async fn join(
+    /// Makes a file of the chunks that `read` returns.
+    pub(super) async fn join<F: Future<Output = Result<Bytes, ApiError>>>(
         &self,
         bucket: &Bucket,
         filename: &str,
         names: &[ChunkName],
+        read: impl Fn(ChunkName) -> F,
     ) -> Result<(), ApiError> {
         let Some(mut joiner) = Joiner::new(self.format, names) else {
             return Ok(());
         };
         let mut upload = bucket.upload(filename, self.format.container.content_type())?;
         let mut chunks = stream::iter(names.to_vec())
-            .map(|name| async move { Ok::<_, ApiError>((name, bucket.get_chunk(name).await?)) })
+            .map(|name| read(name).map_ok(move |chunk| (name, chunk)))
             .buffered(REQUESTS_MAX);
         while let Some((name, chunk)) = chunks.try_next().await? {
             let edit;
@@ -466,15 +344,4 @@ fn create(path: &Path) -> io::Result<File> {
         .create_new(true)
         .mode(0o640)
         .open(path)
-}
-
-async fn on_disk<T: Send + 'static>(
-    path: &Path,
-    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-) -> Result<T, ApiError> {
-    let owned = path.to_owned();
-    tokio::task::spawn_blocking(move || work(&owned))
-        .await
-        .map_err(internal)?
-        .map_err(|error| internal(format!("cannot write {}: {error}", path.display())))
 }

@@ -13,11 +13,11 @@ use http_body_util::BodyExt as _;
 use md5::{Digest as _, Md5};
 use object_store::aws::{AmazonS3Builder, AwsAuthorizer, AwsCredential, AwsCredentialProvider};
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientOptions, RetryConfig, StaticCredentialProvider};
 
-use super::http::{Client, Failure};
+use super::http::{Client, Failure, failed};
 
 #[derive(Clone, Debug)]
 pub(super) struct Signer {
@@ -40,7 +40,7 @@ impl Signer {
             let builder = AmazonS3Builder::from_env()
                 .with_region(region)
                 .with_bucket_name(&store.bucket)
-                .with_http_connector(http.clone())
+                .with_http_connector(http.for_role())
                 .with_retry(retry);
             builder.build()?.credentials().clone()
         } else {
@@ -59,10 +59,6 @@ impl Signer {
     }
 }
 
-fn failed(error: impl std::error::Error + Send + Sync + 'static) -> HttpError {
-    HttpError::new(HttpErrorKind::Unknown, error)
-}
-
 #[tonic::async_trait]
 impl HttpService for Signer {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
@@ -75,7 +71,7 @@ impl HttpService for Signer {
         }
         let mut request = HttpRequest::from_parts(head, body.into());
         let credential = self.credentials.get_credential().await;
-        let credential = credential.map_err(|error| failed(Failure::of_role(&error)))?;
+        let credential = credential.map_err(|error| failed(Failure::of(&error)))?;
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region);
         authorizer
             .try_authorize(&mut request, None)

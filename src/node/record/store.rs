@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_record::{ChunkName, Edit};
-use flotilla_signal::api::egress::recording::{Change, S3Upload, Store};
+use flotilla_signal::api::egress::recording::{Change, RETRYING, S3Upload, Store};
 use flotilla_signal::api::{ApiError, Code};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
@@ -20,23 +20,38 @@ use object_store::{
     Attribute, MultipartId, ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions,
     RetryConfig,
 };
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::OnceCell;
 use url::{Host, Url};
 
 use super::Egress;
+use super::azure::Typed;
 use super::http::Failure;
 use super::s3::Signer;
 
 /// Number of chunks that are read or deleted concurrently.
 pub(super) const REQUESTS_MAX: usize = 16;
-/// The size of each part of an upload but the last. S3 needs this much, and R2 needs equal sizes.
-const PART_BYTES: usize = 5 << 20;
+/// The sizes of an upload's parts but the last. S3 needs the minimum, and R2 needs equal sizes.
+const PART_BYTES: Range<u64> = 5 << 20..128 << 20;
+/// Number of parts that a file of the configured maximum size has. S3 takes 10,000.
+const PARTS: u64 = 8_000;
+/// What a location's path encodes, as in LiveKit.
+const ENCODED: &AsciiSet = &{
+    let mut set = NON_ALPHANUMERIC.union(AsciiSet::EMPTY);
+    let mut kept = b"-_.~$&+,/:;=@".as_slice();
+    while let [first, rest @ ..] = kept {
+        set = set.remove(*first);
+        kept = rest;
+    }
+    set
+};
 /// Maximum number of listed chunks: over a month of recording.
 const CHUNKS_MAX: usize = 3_000_000;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
-/// The timeout while nothing is stored, because the address may be wrong.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(90);
+/// The longest delay in the first half hour of an outage. It grows later, because ended calls add up.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The beginning of the name of the object with which a node tries the bucket.
+const PROBE: &str = "check-";
 /// A failure that lasts this long appears in `EgressInfo`.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 
@@ -57,6 +72,8 @@ pub(super) struct Bucket {
     can_join: OnceCell<bool>,
     /// Set once the store has been down for too long. Later requests get one attempt.
     has_timed_out: AtomicBool,
+    /// The longest delay between two attempts in an outage, in milliseconds.
+    outage_delay_ms: AtomicU64,
 }
 
 impl From<Failure> for ApiError {
@@ -123,7 +140,16 @@ fn s3_url(store: &S3Upload, endpoint: &str) -> Result<String, ApiError> {
 /// Returns the builder, the URL for locations, and the options of final files.
 fn s3(store: &S3Upload, region: &str) -> Result<(AmazonS3Builder, String, PutOptions), ApiError> {
     let or = |given: &str, default: &str| if given.is_empty() { default } else { given }.to_owned();
-    let amazon = format!("s3.{}.amazonaws.com", name(region, "region")?);
+    let is_china = name(region, "region")?.starts_with("cn-");
+    let amazon = format!(
+        "s3.{region}.amazonaws.com{}",
+        if is_china { ".cn" } else { "" }
+    );
+    let global = if is_china {
+        &amazon
+    } else {
+        "s3.amazonaws.com"
+    };
     let mut headers = [
         &store.access_key,
         &store.session_token,
@@ -160,7 +186,7 @@ fn s3(store: &S3Upload, region: &str) -> Result<(AmazonS3Builder, String, PutOpt
     );
     Ok((
         builder,
-        s3_url(store, &or(&store.endpoint, "s3.amazonaws.com"))?,
+        s3_url(store, &or(&store.endpoint, global))?,
         options,
     ))
 }
@@ -217,9 +243,17 @@ impl Bucket {
                 };
                 let builder = builder
                     .with_bucket_name(name(&store.bucket, "bucket")?)
-                    .with_disable_bulk_delete(true);
+                    .with_disable_bulk_delete(true)
+                    .with_retry(once);
+                let role = builder.clone().with_http_connector(http.for_role()).build();
+                let credentials = role.or(Err(invalid("credentials")))?.credentials().clone();
                 (
-                    shared(builder.with_http_connector(http).with_retry(once).build())?,
+                    shared(
+                        builder
+                            .with_credentials(credentials)
+                            .with_http_connector(http)
+                            .build(),
+                    )?,
                     format!("https://{}.storage.googleapis.com", store.bucket),
                     PutOptions::default(),
                 )
@@ -231,9 +265,22 @@ impl Bucket {
                 };
                 let builder = builder
                     .with_account(name(&store.account_name, "account_name")?)
-                    .with_container_name(name(&store.container_name, "container_name")?);
+                    .with_container_name(name(&store.container_name, "container_name")?)
+                    .with_retry(once);
+                let role = builder.clone().with_http_connector(http.for_role()).build();
+                let credentials = role.or(Err(invalid("credentials")))?.credentials().clone();
+                let builder = builder.with_credentials(credentials.clone());
+                let account = store.account_name.clone();
                 (
-                    shared(builder.with_http_connector(http).with_retry(once).build())?,
+                    shared(
+                        builder
+                            .with_http_connector(Typed {
+                                http,
+                                account,
+                                credentials,
+                            })
+                            .build(),
+                    )?,
                     format!(
                         "https://{}.blob.core.windows.net/{}",
                         store.account_name, store.container_name
@@ -252,7 +299,18 @@ impl Bucket {
             is_locked,
             can_join: OnceCell::new(),
             has_timed_out: AtomicBool::new(false),
+            outage_delay_ms: AtomicU64::new(0),
         })
+    }
+
+    /// Gives each later request only one attempt.
+    pub(super) fn give_up(&self) {
+        self.has_timed_out.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the store has had an outage.
+    pub(super) fn has_waited(&self) -> bool {
+        self.outage_delay_ms.load(Ordering::Relaxed) > 0
     }
 
     async fn repeat<T, F: Future<Output = object_store::Result<T>>>(
@@ -260,6 +318,7 @@ impl Bucket {
         request: impl Fn() -> F,
     ) -> Result<T, Failure> {
         let begun = Instant::now();
+        let mut recorded_until = begun;
         let mut warning = None;
         loop {
             let failure = match request().await.map_err(|error| Failure::of(&error)) {
@@ -271,31 +330,28 @@ impl Bucket {
                     return result;
                 }
             };
-            let has_stored = self
-                .egress
-                .info()
-                .file_results
-                .iter()
-                .any(|file| file.started_at != 0);
-            let timeout = self.egress.node.runner.config.recording.store_timeout;
-            if begun.elapsed()
-                > if has_stored {
-                    timeout
-                } else {
-                    timeout.min(FIRST_TIMEOUT)
-                }
+            let runner = &self.egress.node.runner;
+            if self.egress.active(&runner.state()).is_some() {
+                recorded_until = Instant::now();
+            }
+            if recorded_until.elapsed() > runner.config.recording.store_timeout
                 || self.has_timed_out.load(Ordering::Relaxed)
             {
-                self.has_timed_out.store(true, Ordering::Relaxed);
+                self.give_up();
                 return Err(failure);
             }
             if begun.elapsed() > WARN_AFTER && warning.is_none() {
                 tracing::warn!(%failure, "a recording waits for its store");
                 self.egress.report(Change::Warn(
-                    warning.insert(format!("{failure}; retrying")).clone(),
+                    warning.insert(format!("{failure}{RETRYING}")).clone(),
                 ));
             }
-            tokio::time::sleep(begun.elapsed().clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
+            let outage = begun.elapsed();
+            let delay = outage.clamp(RETRY_DELAY_MIN, RETRY_DELAY.max(outage / 600));
+            if warning.is_some() {
+                (self.outage_delay_ms).fetch_max(delay.as_millis() as u64, Ordering::Relaxed);
+            }
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -310,17 +366,20 @@ impl Bucket {
     async fn probe(&self) -> Result<bool, ApiError> {
         // Two nodes may probe at once.
         let node = self.egress.node.runner.config.node;
-        let key = self.temporary.clone().join(format!("check-{node}"));
+        let key = self.temporary.clone().join(format!("{PROBE}{node}"));
         // This comes before the write, so that credentials that can only write leave no object behind.
         let permitted = async {
             self.repeat(|| async { self.objects.list(Some(&key)).try_next().await })
                 .await?;
             self.repeat(|| async { unless_absent(self.objects.get(&key).await) })
-                .await?;
-            self.delete(key.clone()).await
+                .await
         };
         match permitted.await {
             Err(failure) if self.may_be_write_only && failure.is_rule() => return Ok(false),
+            result => result?,
+        }
+        match self.delete(key.clone()).await {
+            Err(failure) if failure.is_permanent => return Ok(false),
             result => result?,
         }
         let tried = async {
@@ -373,6 +432,33 @@ impl Bucket {
         Ok(names)
     }
 
+    /// Returns the same. After an outage, it first gives other nodes time to upload their spools.
+    pub(super) async fn list_settled_chunks(&self) -> Result<Vec<ChunkName>, ApiError> {
+        let mut names = self.list_chunks().await?;
+        let delay = Duration::from_millis(self.outage_delay_ms.load(Ordering::Relaxed));
+        let pause = delay + RETRY_DELAY;
+        let mut may_grow = self.has_waited();
+        while may_grow {
+            tokio::time::sleep(pause).await;
+            let earlier = std::mem::replace(&mut names, self.list_chunks().await?);
+            // An isolated region that still records adds a chunk each second, and never settles.
+            may_grow = names.len() > earlier.len() + 2 * pause.as_secs() as usize;
+        }
+        Ok(names)
+    }
+
+    /// Deletes the chunks, and the objects of probes. A write that has timed out can arrive after its deletion.
+    pub(super) async fn clean_up(&self, names: Vec<ChunkName>) -> Result<(), ApiError> {
+        self.delete_chunks(names).await?;
+        let list = || self.objects.list_with_delimiter(Some(&self.temporary));
+        for object in self.repeat(list).await?.objects {
+            if (object.location.filename()).is_some_and(|name| name.starts_with(PROBE)) {
+                self.delete(object.location).await?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn delete_chunks(&self, names: Vec<ChunkName>) -> Result<(), ApiError> {
         let names = stream::iter(names).map(Ok);
         Ok(names
@@ -395,8 +481,10 @@ impl Bucket {
         options
             .attributes
             .insert(Attribute::ContentType, content_type.into());
+        let bytes_max = self.egress.node.runner.config.recording.max_file_bytes;
         Ok(Upload {
             bucket: self,
+            part_bytes: (bytes_max / PARTS).clamp(PART_BYTES.start, PART_BYTES.end) as usize,
             key: key(filename)?,
             options,
             id: None,
@@ -420,6 +508,7 @@ fn unless_absent<T>(result: object_store::Result<T>) -> object_store::Result<()>
 /// One object, in parts if it is large. Dropping it aborts the upload.
 pub(super) struct Upload<'a> {
     bucket: &'a Bucket,
+    part_bytes: usize,
     key: Path,
     options: PutOptions,
     id: Option<MultipartId>,
@@ -477,9 +566,9 @@ impl Upload<'_> {
         self.buffer.extend_from_slice(bytes);
         // The first part stays in the buffer until its header is final. The strict comparison keeps the last part
         // from being empty.
-        while self.buffer.len() > 2 * PART_BYTES {
+        while self.buffer.len() > 2 * self.part_bytes {
             let part = self
-                .put_part(self.parts.len() + 1, PART_BYTES..2 * PART_BYTES)
+                .put_part(self.parts.len() + 1, self.part_bytes..2 * self.part_bytes)
                 .await?;
             self.parts.push(part);
         }
@@ -504,23 +593,17 @@ impl Upload<'_> {
     /// Returns the object's size and location.
     pub(super) async fn complete(mut self) -> Result<(u64, String), ApiError> {
         let bucket = self.bucket;
-        let size = self.parts.len() * PART_BYTES + self.buffer.len();
+        let size = self.parts.len() * self.part_bytes + self.buffer.len();
         // A small file is one request, like a worker's. A bucket may permit no more.
-        if size > PART_BYTES {
+        if size > self.part_bytes {
             let id = self.begin().await?;
             let last = self
-                .put_part(self.parts.len() + 1, PART_BYTES..self.buffer.len())
+                .put_part(self.parts.len() + 1, self.part_bytes..self.buffer.len())
                 .await?;
-            let first = self.put_part(0, 0..PART_BYTES).await?;
+            let first = self.put_part(0, 0..self.part_bytes).await?;
             self.parts.insert(0, first);
             self.parts.push(last);
-            bucket
-                .repeat(|| {
-                    bucket
-                        .objects
-                        .complete_multipart(&self.key, &id, self.parts.clone())
-                })
-                .await?;
+            self.join_parts(&id, size as u64).await?;
             // Without the id, `Drop` does not abort the completed upload.
             self.id = None;
         } else {
@@ -533,7 +616,33 @@ impl Upload<'_> {
                 })
                 .await?;
         }
-        Ok((size as u64, format!("{}/{}", bucket.url, self.key)))
+        let path = utf8_percent_encode(self.key.as_ref(), ENCODED);
+        Ok((size as u64, format!("{}/{path}", bucket.url)))
+    }
+
+    /// An attempt whose response is lost may have made the file. Some stores then no longer know the upload.
+    async fn join_parts(&self, id: &MultipartId, size: u64) -> Result<(), Failure> {
+        let Bucket { objects, .. } = self.bucket;
+        let attempts = AtomicU32::new(0);
+        let join = || {
+            attempts.fetch_add(1, Ordering::Relaxed);
+            objects.complete_multipart(&self.key, id, self.parts.clone())
+        };
+        let failure = match self.bucket.repeat(join).await {
+            Err(failure)
+                if failure.status == Some(StatusCode::NOT_FOUND)
+                    && attempts.load(Ordering::Relaxed) > 1 =>
+            {
+                failure
+            }
+            result => return result.map(drop),
+        };
+        match self.bucket.repeat(|| objects.head(&self.key)).await {
+            Ok(object) if object.size == size => Ok(()),
+            // Credentials that can only write cannot look.
+            Err(refusal) if refusal.is_rule() => Ok(()),
+            _ => Err(failure),
+        }
     }
 }
 
@@ -547,6 +656,25 @@ impl Drop for Upload<'_> {
             let objects = self.bucket.objects.clone();
             let key = self.key.clone();
             runtime.spawn(async move { objects.abort_multipart(&key, &id).await });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn location_is_in_the_domain_of_its_region() {
+        for (region, url) in [
+            ("eu-west-1", "https://b.s3.amazonaws.com"),
+            ("cn-north-1", "https://b.s3.cn-north-1.amazonaws.com.cn"),
+        ] {
+            let store = S3Upload {
+                bucket: "b".into(),
+                ..S3Upload::default()
+            };
+            assert_eq!(s3(&store, region).expect("is valid").1, url);
         }
     }
 }

@@ -211,10 +211,9 @@ pub(super) fn admin_access(config: &Config) -> anyhow::Result<AdminAccess> {
     let tls = match &config.admin_tls {
         None => None,
         Some(files) => {
-            let read = |path: &std::path::Path| {
-                std::fs::read_to_string(path)
-                    .with_context(|| format!("admin.tls: cannot read {}", path.display()))
-            };
+            flotilla_config::files::identity(&files.cert_file, &files.key_file)
+                .context("admin.tls")?;
+            let read = |path| flotilla_config::files::pem(path).context("admin.tls");
             Some(AdminTls {
                 certificate: read(&files.cert_file)?,
                 key: read(&files.key_file)?,

@@ -37,8 +37,7 @@ pub(super) fn leave_root(config: &Config) -> anyhow::Result<()> {
     let id: u32 = id
         .parse()
         .with_context(|| format!("{USER_VARIABLE} must be a number"))?;
-    // SAFETY: the call has no arguments.
-    if id == 0 || unsafe { libc::geteuid() } != 0 {
+    if id == 0 || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
     // SAFETY: the only pointer is that of an empty list.

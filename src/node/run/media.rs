@@ -13,6 +13,7 @@ use flotilla_net::udp::SharedPort;
 use tokio::sync::mpsc;
 
 use super::{ClientRuntime, Member, Start};
+use crate::hub;
 use crate::shard::{ShardEvent, Shards};
 
 /// The running shards.
@@ -89,11 +90,22 @@ impl Media {
             port,
             &engine,
             (config.read_interval, config.limit.shard_load_percent),
-            &lease,
+            (&lease, &member.hub),
             &start.metrics,
             &statistics,
         )?;
 
+        let group = member.group.clone();
+        member.hub.connect(hub::Media {
+            queues: shards
+                .handles()
+                .iter()
+                .map(|one| one.fanouts.clone())
+                .collect(),
+            lease,
+            state: Box::new(move || group.state()),
+            runtime: clients.handle().clone(),
+        });
         member.paths.start(&addresses.candidates, shards.handles());
         let sampling = member.stats.clone().run(
             shards.handles().to_vec(),

@@ -30,6 +30,7 @@ use crate::budget::{WriteRate, WriteRates};
 use crate::control::fence::{Fence, FenceConfig};
 use crate::control::regions::RegionLeader;
 use crate::control::{Follower, detector, detours, drain, orphans, pressure, rebalance, register};
+use crate::mesh::enroll::check_peers;
 use crate::mesh::{FORMATS, Mesh, REMOTE_FAILURE_TIMEOUT};
 use crate::proposal::new_request;
 use crate::regions::Remote;
@@ -100,12 +101,15 @@ impl Region {
             tasks.spawn(watch_traffic(sessions.clone()));
         }
 
+        // The stored log names the peers of an upgraded node. A new node knows them only once it has registered.
+        check_peers(&group.state(), &member.mesh).await?;
         let record = record(start, member, &shards);
         start.set_activity("it waits for a majority of the voters");
         tokio::select! {
             registered = register::register(group, record.clone()) => registered?,
             reason = group.stopped() => return Err(halted(&reason)),
         }
+        check_peers(&group.state(), &member.mesh).await?;
         if let Some(introduction) = &member.introduction
             && group.state().regions.own.is_none()
         {

@@ -41,6 +41,8 @@ impl Node {
         self.open.store(false, Ordering::Relaxed);
         self.hub.broadcast(|| Message::Stopping);
         self.drain().await;
+        self.hub
+            .with_rooms(|rooms, now| rooms.flush_all_chat(now.instant));
         self.hand_over_remaining().await;
         self.recordings.stop().await;
         let begun = Instant::now();

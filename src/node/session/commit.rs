@@ -80,9 +80,7 @@ impl Commit {
         let state = self.node.group.state();
         let seat = node.audience.find_seat(&join).await?;
         let mut request = self.request;
-        if let Role::MayBeViewer(shard) = self.role
-            && state.supports_audience()
-        {
+        if let Role::MayBeViewer(shard) = self.role {
             if !state
                 .rooms
                 .get(&join.room)

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::audience::webhooks::RESUME_WINDOW;
-use flotilla_control::rebalance::has_spare_peer;
 use flotilla_control::takeover::claim::Move;
 use flotilla_media::command::Command;
 use flotilla_media::event::Urgency;
@@ -18,7 +17,6 @@ use flotilla_model::participant::Participant;
 
 use flotilla_signal::connect::{Connect, JoinParameters};
 use flotilla_signal::media::{self, Target};
-use flotilla_signal::quirks::quirks;
 use flotilla_signal::session::{Adopting, Resuming, Session, may_adopt, may_rejoin};
 use flotilla_signal::token::Claims;
 use tokio::sync::oneshot;
@@ -26,121 +24,16 @@ use tracing::info;
 
 use super::task::{PendingClaim, Task};
 use super::{Link, Sessions};
-use crate::clock::{wait_until, wall_clock_ms};
+use crate::clock::wall_clock_ms;
 use crate::inbox::Inbox;
 use crate::takeover::checkpoint::standbys_of;
 use crate::takeover::claim::Claim;
 use crate::takeover::{SessionRef, proxy};
 
-/// Timeout for the linearizable read that looks up a resuming participant. It is longer than a Raft
-/// election, and shorter than the native SDKs' 5 s resume timeout.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a local session to end after its participant's move to another node has committed.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The longest wait of a restore for its turn. It leaves the session half of its resume timeout.
-const RESTORE_TURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same from the resume of its client. Native SDKs give up after 5 s, and the resume has had its own wait.
-const RESUMED_TURN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns a random part of `limit`, so that waits with the same limit do not end together.
-fn spread(limit: Duration) -> Duration {
-    limit.mul_f64(rand::random_range(0.1..1.0))
-}
-
 impl Sessions {
-    /// Near the CPU quota, lets restores and resumes begin one by one, while the media threads keep up.
-    /// Waits at most for `limit`.
-    pub async fn await_turn(&self, limit: Duration) {
-        let interval = || self.gauge().turn_interval();
-        let turn = async {
-            interval()?;
-            let mut next_turn = self.next_turn.lock().await;
-            tokio::time::sleep_until((*next_turn).into()).await;
-            while self.is_media_late() {
-                tokio::time::sleep(interval()?).await;
-            }
-            *next_turn = Instant::now() + interval()?;
-            Some(())
-        };
-        let _ = tokio::time::timeout(spread(limit), turn).await;
-    }
-
-    /// Whether a restore or a resume waits for the media threads.
-    pub fn blocks_turns(&self) -> bool {
-        self.next_turn.try_lock().is_err() && self.is_media_late()
-    }
-
-    /// Whether another node of the region could take rooms from an overloaded one.
-    pub fn has_spare_peer(&self) -> bool {
-        has_spare_peer(&self.group.state(), self.config.node, self.pressures())
-    }
-
-    fn is_media_late(&self) -> bool {
-        self.shards
-            .handles()
-            .iter()
-            .any(|shard| shard.load().is_late())
-    }
-
-    /// Looks up a resuming client's participant in the replicated state. Returns `None` if it does
-    /// not exist or the token does not match.
-    pub async fn find_elsewhere(&self, connect: &Connect) -> Option<Arc<Participant>> {
-        let known = self.find_here(connect);
-        if known.is_some() {
-            return known;
-        }
-        // Retry with a linearizable read, because this node may not have applied the join yet.
-        // Without a quorum, the lookup fails.
-        let room = RoomName(connect.claims.video.as_ref()?.room.clone());
-        let read = tokio::time::timeout(READ_TIMEOUT, self.remote.read_room(&room)).await;
-        self.hub.reach(read.ok()?.ok()?.revision).await;
-        self.find_here(connect)
-    }
-
-    /// Delays a resume if this region is isolated or was declared lost. The client may have moved
-    /// to another region meanwhile. The delay lets replication catch up, so that the client does
-    /// not resume a stale session.
-    pub async fn await_other_regions(&self, connect: &Connect) {
-        let state = self.group.state();
-        let was_lost = state.is_own_region_lost();
-        // A client has no media while its home is down. In that case, isolation of this region is
-        // not enough reason to delay the resume.
-        let has_no_node =
-            participant_of(&state, connect).is_some_and(|(_, me)| self.has_lost_its_home(me));
-        let may_be_behind = was_lost || self.remote.is_isolated(&state) && !has_no_node;
-        if !may_be_behind {
-            return;
-        }
-        self.remote.regain_contact().await;
-        let state = self.group.state();
-        if let Some((room, me)) = participant_of(&state, connect)
-            && !state.nodes.contains_key(&me.home)
-        {
-            let has_ended = || self.hub.find(room, &me.identity, Some(&me.sid)).is_none();
-            wait_until(HANDOVER_TIMEOUT, has_ended).await;
-        }
-    }
-
-    /// Delays the resume of a client that needs stable SSRCs, until its home responds or the log has
-    /// moved it. Only a move by the log lets the standby continue its streams.
-    ///
-    /// Returns the home, if that should serve the client. A standby has no path to proxy right after its restore.
-    pub async fn await_standby(&self, connect: &Connect) -> Option<NodeId> {
-        let me = self
-            .find_here(connect)
-            .filter(|me| quirks(&me.client, "", me.permission.recorder).needs_stable_ssrcs)?;
-        let arrived = Instant::now();
-        wait_until(READ_TIMEOUT, || {
-            self.hub.mesh().is_alive(me.home, arrived.elapsed())
-                || self
-                    .find_here(connect)
-                    .is_none_or(|current| current.epoch != me.epoch)
-        })
-        .await;
-        self.serving_home(connect)
-    }
-
     /// Returns the home of a resuming client, if that node serves and responds.
     pub fn serving_home(&self, connect: &Connect) -> Option<NodeId> {
         let home = self.find_here(connect)?.home;
@@ -191,7 +84,8 @@ impl Sessions {
             former.clone() })
     }
 
-    /// Like [`Self::find_elsewhere`], but reads only this node's copy of the state.
+    /// Looks up a resuming client's participant in this node's copy of the state. Returns `None` if it does not
+    /// exist or the token does not match.
     pub fn find_here(&self, connect: &Connect) -> Option<Arc<Participant>> {
         let state = self.group.state();
         let (room, participant) = participant_of(&state, connect)?;
@@ -224,17 +118,18 @@ impl Sessions {
         let client = participant.client.clone();
         let former = participant.home;
         let former_epoch = participant.epoch;
+        let shards = self.shards.handles().len();
         let shard = if former == self.config.node && !participant.presence.awaits_client {
-            participant.presence.shard
+            participant.shard(&room, shards)
         } else {
-            None
+            participant.next_shard(&room, shards)
         };
         let now = Instant::now();
 
         let session = Session::adopt(now, self.adopting(connect, participant));
         info!(%room, identity = session.identity().as_str(), participant = %sid, %former, "taking over a session from its previous node");
         let mut task = Task::new(self, session, &client, inbox.clone(), Link::upgrading(now));
-        task.shard = self.shards.assign(task.session.room(), shard);
+        task.shard = self.shards.assign(shard);
 
         task.former = (former, former_epoch);
         task.spawn(receiver);
@@ -274,6 +169,10 @@ impl Sessions {
         };
         let mut task = Task::new(self, session, &participant.client, inbox, link);
         task.former = former;
+        let shard = participant.next_shard(room, self.shards.handles().len());
+        task.shard = self.shards.assign(shard);
+        let is_speaker = (self.hub).with_rooms(|rooms, _| rooms.is_speaker(room, participant));
+        task.restore = Some(self.restores.begin(is_speaker));
         // The caller follows the log, and may run on another runtime. The session's task belongs on the runtime for
         // clients.
         let _context = self.runtime.get().map(tokio::runtime::Handle::enter);
@@ -295,17 +194,18 @@ impl Sessions {
         viewer.presence.moves = viewer.presence.moves.saturating_add(1);
         let (inbox, receiver) = Inbox::new();
         let participant = Arc::new(viewer);
-        let (room, viewers) = self.hub.with_rooms(|rooms, now| {
-            let room = rooms
-                .add_viewer(now, &name, &participant, inbox.clone())
+        let ((room, last_sequence), viewers) = self.hub.with_rooms(|rooms, now| {
+            let resumed = rooms
+                .resume_viewer(now, &name, (&participant, claim), inbox.clone())
                 .ok()?;
-            Some((room, rooms.roster(&name).1))
+            Some((resumed, rooms.roster(&name).1))
         })?;
         let client = participant.client.clone();
         let now = Instant::now();
         let departures = self.hub.departures(&name);
         let adopting = self.adopting(connect.clone(), participant);
-        let session = Session::resume_viewer(now, adopting, room, viewers, departures);
+        let session =
+            Session::resume_viewer(now, adopting, room, viewers, departures, last_sequence);
         let mut task = Task::new(self, session, &client, inbox.clone(), Link::upgrading(now));
         task.shard = shard;
         task.spawn(receiver);
@@ -343,6 +243,7 @@ impl Task {
             identity: self.session.identity().clone(),
             sid: self.session.sid().clone(),
             epoch,
+            is_spread: (self.session.movable()).is_some_and(|one| one.presence.is_spread.is_some()),
             key: self.key,
             shard: self.shard.handle.clone(),
         }
@@ -351,18 +252,11 @@ impl Task {
     /// Starts the takeover claim, which collects the session's state from the other nodes.
     pub(super) async fn claim(&mut self, epoch: Epoch, replaced: Option<Epoch>) -> PendingClaim {
         self.adopted = Some(epoch);
-        let takeover = self.node.takeover.clone();
-        if self.session.is_standby() {
-            let is_awaited = async {
-                self.inbox.resumed().await;
-                tokio::time::sleep(spread(RESUMED_TURN_TIMEOUT)).await;
-            };
-            tokio::select! {
-                biased;
-                () = self.node.await_turn(RESTORE_TURN_TIMEOUT) => {}
-                () = is_awaited => {}
-            }
+        let restore = self.restore.take();
+        if let Some(restore) = &restore {
+            self.node.restores.turn_of(restore).await;
         }
+        let takeover = self.node.takeover.clone();
         let reservation = takeover.store.take_reservation(self.session.sid(), epoch);
         // The engine knows the client's path under the reservation's key, so the session must attach with that key.
         self.key = reservation.as_ref().map_or(self.key, |one| one.key);
@@ -387,7 +281,14 @@ impl Task {
             },
             restored,
         };
-        Box::pin(takeover.claim_session(claim))
+        let node = self.node.clone();
+        Box::pin(async move {
+            // Without a restore, the client has no media until the claim ends.
+            if claim.restored.is_some() {
+                node.restores.finished().await;
+            }
+            takeover.claim_session(claim).await
+        })
     }
 
     /// Records the first media packet after a takeover, in either direction.
@@ -451,7 +352,6 @@ impl Task {
                 })
                 .await;
         }
-        self.check_replicas(target);
         self.update_standby(false).await;
     }
 

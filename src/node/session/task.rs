@@ -1,8 +1,7 @@
 //! A participant's task: runs one `flotilla_signal::session::Session` and executes its outputs.
 //!
-//! The task's inbox receives signal requests, room events, media events and data messages. The task
-//! sends replies to the client, proposals to Raft, commands to the room's shard, and data messages
-//! to the hub.
+//! The task's inbox receives signal requests, room events and media events. The task sends replies to the client,
+//! proposals to Raft, commands to the room's shard, and commands for its data port to the hub.
 
 use std::fmt;
 use std::future::Future;
@@ -14,9 +13,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_control::stats::Subject;
 use flotilla_control::stats::diagnosis::Summary;
-use flotilla_control::takeover::replicas::Replicas;
-use flotilla_media::backlog::Share;
-use flotilla_media::command::Command as EngineCommand;
 use flotilla_model::State;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Reply};
@@ -24,6 +20,7 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, RequestId, UnixMillis};
 use flotilla_model::participant::{Client, LeaveReason};
 use flotilla_raft::{Change, ReadError};
+use flotilla_rooms::{Route, Update};
 use flotilla_signal::media as signal_media;
 use flotilla_signal::proto::signal_request::Message as RequestMessage;
 use flotilla_signal::session::{
@@ -32,18 +29,18 @@ use flotilla_signal::session::{
 use flotilla_signal::whip;
 use futures_util::FutureExt as _;
 use prost::Message as _;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tracing::{Instrument as _, debug, error, info, trace, warn};
 
 use super::Sessions;
 use super::link::Link;
+use super::restores::Restore;
 use crate::budget::WriteBudget;
 use crate::clock::sleep_until;
-use crate::inbox::connection::Connection;
+use crate::inbox::connection::{Connection, OUTGOING_MAX};
 use crate::inbox::{Inbox, InboxReceiver, Message};
 use crate::peers::{self, SessionKey, Transports};
 use crate::proposal::new_request;
-use crate::receipt::{Pending, Receipt};
 use crate::shard::{Assignment, ShardCommand};
 use crate::takeover::checkpoint::CheckpointSender;
 use crate::telemetry::sessions::SessionMeter;
@@ -55,8 +52,6 @@ const GRACEFUL_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the log line of a departure waits for the session's statistics.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of responses buffered before the WebSocket opens.
-const EARLY_RESPONSES_MAX: usize = 256;
 
 /// A forwarding node counts as failed after this silence. Its connections end after at least 1.5 s.
 const FORWARDER_SILENCE: Duration = Duration::from_millis(1400);
@@ -78,6 +73,10 @@ pub(super) struct Task {
     pub(super) shard: Assignment,
     /// The shard that a joining client gets if it becomes a viewer.
     viewer_shard: Option<Assignment>,
+    /// The join's turn, until its subscriptions are on their way to the shard.
+    pub(super) turn: Option<OwnedSemaphorePermit>,
+    /// Set until a standby has restored the session's connections.
+    pub(super) restore: Option<Restore>,
     single: bool,
     pub(super) inbox: Inbox,
     pub(super) link: Link,
@@ -100,15 +99,9 @@ pub(super) struct Task {
     /// connections.
     transports: Transports,
     pub(super) checkpoints: CheckpointSender,
-    /// The nodes that store each connection's receive log, from its first update on.
-    pub(super) replicas: [Option<Replicas>; 2],
     /// Set when another node claims this session. The task that handles the claim waits on this
     /// channel until the session has ended.
     on_release: Option<oneshot::Sender<()>>,
-    /// Keeps the client's current data message in its receive log until all destination nodes have it.
-    receipt: Option<Receipt>,
-    /// Backpressure guard of the data message being handled.
-    share: Option<Share>,
     /// Whether the session has registered its inbox with its shard.
     pub(super) attached: bool,
     /// The session's discard counters at the last metrics update.
@@ -128,8 +121,12 @@ impl Task {
         Self {
             node: node.clone(),
             key: node.shards.new_session_key(),
-            shard: node.shards.assign(session.room(), None),
+            shard: node
+                .shards
+                .assign(node.shards.of_room(session.room()).index),
             viewer_shard: None,
+            turn: None,
+            restore: None,
             session,
             single: client.single_peer_connection,
             meter: SessionMeter::new(node.metrics.clone(), client),
@@ -145,10 +142,7 @@ impl Task {
             former: Default::default(),
             transports: Transports::default(),
             checkpoints: CheckpointSender::new(node.takeover.clone()),
-            replicas: Default::default(),
             on_release: None,
-            receipt: None,
-            share: None,
             attached: false,
             discards: Discards::default(),
             ended: None,
@@ -176,6 +170,8 @@ impl Task {
         if outcome.is_ok() {
             self.start_proxy().await;
         }
+        self.turn = None;
+        self.restore = None;
         node.hub.unregister(&room, &sid, &self.inbox);
         let reason = self.ended.unwrap_or(LeaveReason::StateMismatch);
         self.meter.handle_end(reason);
@@ -271,6 +267,9 @@ impl Task {
                 }
             }
             self.drain().await;
+            if let Some(turn) = self.turn.take_if(|_| self.attached) {
+                self.shard.handle.send(ShardCommand::EndTurn(turn)).await;
+            }
             if self.session.is_leaving() {
                 // The participant is leaving. Propose any command that the rate limit holds back,
                 // because the leave would have to wait behind it.
@@ -278,8 +277,6 @@ impl Task {
             }
             self.inbox
                 .set_has_socket(matches!(self.link, Link::Open(_)));
-            self.receipt = None;
-            self.share = None;
             self.count_discards();
             if !self.session.kind().checkpoints_session() {
                 continue;
@@ -329,13 +326,12 @@ impl Task {
             self.session.set_signal_activity(connection.activity());
         }
         match message {
-            Message::Event { change, index } => self.handle_event(now, &change, index),
-            Message::Batch(batch) => self.session.handle(now, Input::Batch(&batch)),
-            Message::Refresh(ref room, viewers) => {
-                self.session.handle(now, Input::Refresh { room, viewers })
+            Message::Room(update) => {
+                if let Update::Event { change, index } = &update {
+                    self.log_event(change, *index);
+                }
+                update.apply(now, &mut self.session);
             }
-            Message::Senders(changes) => self.session.handle(now, Input::Senders(&changes)),
-            Message::Viewer(change) => self.session.handle(now, Input::Viewer(change)),
             Message::Media(event) => {
                 trace!(event = variant(&event), "from media");
                 self.record_first_packet(&event);
@@ -351,27 +347,6 @@ impl Task {
                     .handle_event(&event, self.session.identity(), room);
                 self.session.handle(now, Input::Media(event));
             }
-            Message::Log(target, update) => self.copy_log(now, target, &update),
-            Message::Sent {
-                channel,
-                payload,
-                unreplicated,
-                share,
-            } => {
-                self.receipt = unreplicated.map(super::log::receipt_for);
-                self.share = Some(share);
-                let event = signal_media::Event::Data { channel, payload };
-                self.session.handle(now, Input::Media(event));
-            }
-            Message::Data(data, share) => {
-                self.share = share;
-                self.session.handle(now, Input::Data(data));
-            }
-            Message::EarlyData(data) => self.session.handle(now, Input::EarlyData(data)),
-            Message::ReplaysPending(is_pending) => {
-                self.session.handle(now, Input::ReplaysPending(is_pending));
-            }
-            Message::Speakers(levels) => self.session.handle(now, Input::Speakers(&levels)),
             Message::Request {
                 connection,
                 request,
@@ -391,6 +366,10 @@ impl Task {
                     }
                     self.session.handle(now, Input::Request(request));
                 }
+            }
+            Message::Echo(peer) => {
+                let echo = flotilla_media::command::Command::Echo { peer };
+                self.shard.handle.command(echo).await;
             }
             Message::Patch(patch, responder) => {
                 if let Some(id) = self.link.add_request(responder) {
@@ -442,23 +421,11 @@ impl Task {
                 };
                 self.session.handle(now, Input::Media(lost));
             }
-            Message::Snapshot(state) => {
-                let room = state.rooms.get(self.session.room());
-                let room = room.cloned();
-                let room = room.as_ref();
-                self.session.handle(now, Input::Snapshot { room });
-            }
             // Rebalancing and an expired lease also ask clients to move. WHIP and WHEP clients cannot.
             Message::Drain if !self.session.kind().has_signalling() && !self.is_draining() => {}
             Message::Drain => self.session.handle(now, Input::Drain),
             Message::LeaseExpired => self.session.handle(now, Input::LeaseExpired),
-            Message::LeaseRenewed => {
-                self.replicas
-                    .iter_mut()
-                    .flatten()
-                    .for_each(Replicas::handle_lease_renewed);
-                self.session.handle(now, Input::LeaseRenewed);
-            }
+            Message::LeaseRenewed => self.session.handle(now, Input::LeaseRenewed),
             Message::Stopping if !self.session.outlasts_drain() => {}
             Message::Stopping | Message::Shutdown => self.session.handle(now, Input::Shutdown),
         }
@@ -470,25 +437,15 @@ impl Task {
         own.is_some_and(|own| own.state == NodeState::Draining)
     }
 
-    fn handle_event(&mut self, now: Instant, change: &Change, index: usize) {
-        let Some(Event::Room {
-            room: name,
-            change: event,
+    fn log_event(&self, change: &Change, index: usize) {
+        if let Some(Event::Room {
+            change: RoomEvent::TrackPublished { publisher, track },
             ..
         }) = change.events.get(index)
-        else {
-            return;
-        };
-        if let RoomEvent::TrackPublished { publisher, track } = event
             && publisher.sid == *self.session.sid()
         {
             info!(track = %track.sid, kind = ?track.kind, source = ?track.source, "track published");
         }
-        let input = Input::Event {
-            change: event,
-            room: change.state.rooms.get(name),
-        };
-        self.session.handle(now, input);
     }
 
     /// Handles a resume. An unauthorized resume is refused and leaves the session unchanged.
@@ -515,6 +472,11 @@ impl Task {
             info!("participant resumed");
         }
         self.pass_departures(now);
+        let accepted = self
+            .node
+            .hub
+            .with_rooms(|rooms, _| rooms.accepted(self.session.room(), self.session.sid()));
+        self.session.set_accepted(accepted);
         self.session.handle(now, Input::Resume(resuming));
     }
 
@@ -562,7 +524,11 @@ impl Task {
                     request,
                     mut command,
                 } => {
-                    command.fit_format(&self.node.group.state());
+                    let state = self.node.group.state();
+                    command.fit_format(&state);
+                    if let Command::Join(join) = &mut command {
+                        join.spread_in(&state);
+                    }
                     self.propose(request, command);
                 }
                 Output::Claim { epoch, replaced } => {
@@ -574,14 +540,15 @@ impl Task {
                     self.read = Some(Box::pin(async move { remote.read_room(&room).await }));
                 }
                 Output::Media(command) => self.send_media_command(command).await,
-                Output::Data(data) => {
-                    self.node.metrics.sessions.count_data(&data);
-                    let mut pending = Pending::default();
-                    if self.session.kind().replays_data() {
-                        pending.receipt = self.receipt.clone();
-                        pending.share = self.share.clone();
-                    }
-                    self.node.hub.distribute(self.session.room(), data, pending);
+                Output::Data(command) => {
+                    let client = (self.session.room(), self.session.sid());
+                    let route = Route {
+                        shard: self.shard.handle.index as u16,
+                        session: self.key.0,
+                    };
+                    self.node.hub.with_rooms(|rooms, now| {
+                        rooms.handle_command(now.instant, client, (&self.inbox, route), command)
+                    });
                 }
                 Output::Http { id, result } => {
                     if matches!(result, Ok(whip::Response::Created { .. })) {
@@ -635,7 +602,7 @@ impl Task {
                     self.inbox.deliver(Message::SignalClosed { connection });
                 }
             }
-            Link::Upgrading { early, .. } if early.len() < EARLY_RESPONSES_MAX => {
+            Link::Upgrading { early, .. } if early.len() < OUTGOING_MAX => {
                 early.push(response);
             }
             _ => {}
@@ -665,23 +632,8 @@ impl Task {
         self.attach().await;
         self.meter.handle_command(&command);
         let creates_peers = matches!(command, signal_media::Command::CreatePeers { .. });
-
-        let may_be_lost = matches!(
-            command,
-            signal_media::Command::SendData {
-                channel: signal_media::Channel::Lossy | signal_media::Channel::DataTrack,
-                ..
-            }
-        );
-        for mut command in peers::command(self.key, self.single, command, &mut self.transports) {
-            if let EngineCommand::SendData { share, .. } = &mut command {
-                share.clone_from(&self.share);
-            }
-            if may_be_lost {
-                self.shard.handle.offer(ShardCommand::Engine(command));
-            } else {
-                self.shard.handle.command(command).await;
-            }
+        for command in peers::command(self.key, self.single, command, &mut self.transports) {
+            self.shard.handle.command(command).await;
         }
         if creates_peers {
             self.update_standby(true).await;

@@ -244,6 +244,8 @@ impl Shard {
                     engine.handle_unowned(now, from, bytes);
                 } else {
                     taken += 1;
+                    self.media_datagrams +=
+                        usize::from(matches!(classify(bytes), Class::Rtp | Class::Relay));
                     bytes.clone_into(&mut copy);
                     self.handling = Some(from);
                     if let Some(fenced) = &mut self.fenced {

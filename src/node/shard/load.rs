@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_control::pressure::shard::{ShardMeter, counted_wait, moving_percent};
+use flotilla_control::pressure::PAUSING;
+use flotilla_control::pressure::shard::ShardMeter;
 use flotilla_control::pressure::shed::{Shedder, Traffic};
 use flotilla_control::pressure::sickness::Probes;
-use flotilla_control::pressure::{MAX, PAUSING};
 use flotilla_media::engine::Engine;
 use flotilla_media::path::PathKind;
 use flotilla_model::id::RoomName;
@@ -43,9 +43,7 @@ pub struct LoadReport {
 pub struct SharedLoad {
     percent: AtomicU32,
     busy_percent: AtomicU32,
-    read_pause_ms: AtomicU32,
-    shedding: AtomicU32,
-    is_late: AtomicBool,
+    saves_cpu: AtomicBool,
     report: Mutex<LoadReport>,
 }
 
@@ -60,16 +58,9 @@ impl SharedLoad {
         self.busy_percent.load(Ordering::Relaxed)
     }
 
-    /// See [`ShardMeter::is_late`].
-    pub fn is_late(&self) -> bool {
-        self.is_late.load(Ordering::Relaxed)
-    }
-
-    /// Sets how long the shard pauses between reads at the node's CPU quota, and the least pressure by which it sheds.
-    pub fn set_quota(&self, pause: Duration, shedding: u32) {
-        self.shedding.store(shedding, Ordering::Relaxed);
-        self.read_pause_ms
-            .store(pause.as_millis() as u32, Ordering::Relaxed);
+    /// Sets whether the shard takes its longest pause between reads.
+    pub fn set_saves_cpu(&self, saves_cpu: bool) {
+        self.saves_cpu.store(saves_cpu, Ordering::Relaxed);
     }
 
     /// Returns the last report. The shard waits while the guard lives.
@@ -89,8 +80,6 @@ pub(super) struct Load {
     pub(super) client_datagrams: (u64, u64),
     /// All datagrams that were read or sent since the last report.
     pub(super) datagrams: u64,
-    /// Whether this iteration has left commands or connections for lack of time.
-    pub(super) has_more: bool,
 }
 
 impl Load {
@@ -102,12 +91,11 @@ impl Load {
             wait: Duration::ZERO,
             client_datagrams: (0, 0),
             datagrams: 0,
-            has_more: false,
         }
     }
 
-    pub(super) fn read_pause(&self) -> Duration {
-        Duration::from_millis(self.shared.read_pause_ms.load(Ordering::Relaxed).into())
+    pub(super) fn saves_cpu(&self) -> bool {
+        self.shared.saves_cpu.load(Ordering::Relaxed)
     }
 }
 
@@ -121,7 +109,7 @@ impl Shard {
         engine: &mut Engine,
     ) {
         self.load.datagrams += datagrams as u64;
-        let wait = counted_wait(std::mem::take(&mut self.load.wait), self.load.read_pause());
+        let wait = std::mem::take(&mut self.load.wait);
         let Load {
             meter,
             shedder,
@@ -137,27 +125,21 @@ impl Shard {
             shared
                 .busy_percent
                 .store(meter.busy_percent(), Ordering::Relaxed);
-            shared.is_late.store(meter.is_late(), Ordering::Relaxed);
             if self.load.shedder.is_due(now) {
                 let (datagrams, late) = std::mem::take(&mut self.load.client_datagrams);
                 self.metrics.datagrams_late.inc_by(late);
                 let all = std::mem::take(&mut self.load.datagrams);
-                self.shed(now, (all, late), engine);
+                self.shed(now, all.saturating_sub(late), engine);
                 self.report_load(datagrams, engine);
             }
         }
     }
 
-    fn shed(&mut self, now: Instant, datagrams: (u64, u64), engine: &mut Engine) {
-        let Load {
-            meter,
-            shedder,
-            shared,
-            ..
-        } = &mut self.load;
+    fn shed(&mut self, now: Instant, datagrams: u64, engine: &mut Engine) {
+        let Load { meter, shedder, .. } = &mut self.load;
         let mut rooms = HashMap::<_, Traffic>::new();
         for (key, session) in &self.sessions {
-            let traffic = rooms.entry(&session.room).or_default();
+            let traffic = rooms.entry(&session.source.room).or_default();
             traffic.sessions += 1;
             for peer in key.peers() {
                 traffic.datagrams = traffic.datagrams.saturating_add(engine.take_received(peer));
@@ -165,11 +147,7 @@ impl Shard {
         }
         let before = shedder.paused();
         let had_lowest_layers = shedder.has_lowest_layers();
-        let least = shared.shedding.load(Ordering::Relaxed);
-        let condition = (
-            meter.percent().max(least),
-            meter.is_failing() || least >= MAX,
-        );
+        let condition = (meter.percent(), meter.is_failing());
         shedder.update(now, condition, &rooms, datagrams);
         engine.set_lowest_layers(shedder.has_lowest_layers());
         if shedder.has_lowest_layers() != had_lowest_layers {
@@ -190,7 +168,7 @@ impl Shard {
             );
         }
         for (key, session) in &self.sessions {
-            let is_paused = shedder.is_paused(&session.room);
+            let is_paused = shedder.is_paused(&session.source.room);
             key.peers()
                 .into_iter()
                 .for_each(|peer| engine.set_paused(peer, is_paused));
@@ -203,9 +181,9 @@ impl Shard {
             let path = key.peers().into_iter().find_map(|peer| engine.path(peer));
             match path.map(|path| path.kind) {
                 _ if !session.inbox.has_socket() => false,
-                Some(PathKind::Udp(_)) => silent.insert(&session.room),
+                Some(PathKind::Udp(_)) => silent.insert(&session.source.room),
                 Some(_) => false,
-                None => unconnected.insert(&session.room),
+                None => unconnected.insert(&session.source.room),
             };
         }
         let probes = engine.probes().map(|(node, answered, gaps)| Probes {
@@ -213,9 +191,8 @@ impl Shard {
             answered,
             gaps,
         });
-        let percent = moving_percent(self.load.meter.percent(), self.load.read_pause());
         let mut report = LoadReport {
-            rooms_to_move: self.load.shedder.rooms_to_move(percent),
+            rooms_to_move: self.load.shedder.rooms_to_move(self.load.meter.percent()),
             paused_rooms: self.load.shedder.rooms_to_move(0),
             silent_rooms: silent.into_iter().cloned().collect(),
             unconnected_rooms: unconnected.len(),

@@ -5,9 +5,12 @@
 
 use std::time::{Duration, Instant};
 
+use flotilla_config::READ_INTERVAL_MAX;
+
 /// Period over which the rate of reads is measured.
 const RATE_WINDOW: Duration = Duration::from_millis(100);
-/// A shard pauses only above this many datagrams in [`RATE_WINDOW`]. Fewer would share no wakeup.
+/// A shard pauses only above this many RTP datagrams in [`RATE_WINDOW`]. Fewer would share no wakeup, and the answer
+/// to a data message should not wait without need.
 const RATE_MIN: usize = 50;
 /// A shard does not pause after a read of this size, so that the socket's buffer cannot overflow.
 const BATCH_LARGE: usize = 64;
@@ -16,53 +19,46 @@ const BATCH_LARGE: usize = 64;
 pub(super) struct ReadPause {
     configured: Duration,
     current: Duration,
-    /// The datagrams that the socket's buffer holds.
-    capacity: usize,
-    longest: Duration,
+    /// Whether a pause is as long as the setting allows, with any traffic.
+    pub(super) is_longest: bool,
     window_start: Instant,
-    datagrams: usize,
+    media: usize,
 }
 
 impl ReadPause {
-    pub(super) const fn new(configured: Duration, capacity: usize, now: Instant) -> Self {
+    pub(super) const fn new(configured: Duration, now: Instant) -> Self {
         Self {
             configured,
             current: Duration::ZERO,
-            capacity,
-            longest: Duration::ZERO,
+            is_longest: false,
             window_start: now,
-            datagrams: 0,
+            media: 0,
         }
     }
 
-    /// Returns the time in which datagrams fill half of the socket's buffer, at their recent rate.
-    pub(super) const fn longest(&self) -> Duration {
-        self.longest
-    }
-
-    /// Records a read of `count` datagrams at `now`. Returns the earliest time for the next read.
+    /// Records a read of `count` datagrams at `now`, of which `media` had RTP. Returns the earliest time for the next read.
     ///
     /// `has` says whether the shard has video, and whether it has relays. Each halves the pause: video would leave
     /// in larger bursts, and a relayed packet waits on two nodes.
     pub(super) fn next_read(
         &mut self,
         now: Instant,
-        count: usize,
+        (count, media): (usize, usize),
         has: impl FnOnce() -> [bool; 2],
     ) -> Instant {
         if now >= self.window_start + RATE_WINDOW {
-            let is_busy = self.datagrams >= RATE_MIN && now < self.window_start + 2 * RATE_WINDOW;
-            self.current = if is_busy {
-                self.configured / has().map(|it| 1 + u32::from(it)).iter().product::<u32>()
-            } else {
+            let is_busy = self.media >= RATE_MIN && now < self.window_start + 2 * RATE_WINDOW;
+            self.current = if !is_busy || self.configured.is_zero() {
                 Duration::ZERO
+            } else if self.is_longest {
+                READ_INTERVAL_MAX
+            } else {
+                self.configured / has().map(|it| 1 + u32::from(it)).iter().product::<u32>()
             };
-            let share = self.capacity as f64 / (2 * self.datagrams.max(1)) as f64;
-            self.longest = (now - self.window_start).mul_f64(share);
             self.window_start = now;
-            self.datagrams = 0;
+            self.media = 0;
         }
-        self.datagrams += count;
+        self.media += media;
         now + self.current * u32::from((1..BATCH_LARGE).contains(&count))
     }
 }
@@ -85,20 +81,28 @@ mod tests {
             (1, BATCH_LARGE, [false, false], Duration::ZERO),
         ] {
             let start = Instant::now();
-            let mut pause = ReadPause::new(2 * MS, 100, start);
+            let mut pause = ReadPause::new(2 * MS, start);
             let times = (0..300).map(|step| start + step * gap * MS);
-            let pauses = times.map(|now| pause.next_read(now, count, || has) - now);
+            let pauses = times.map(|now| pause.next_read(now, (count, count), || has) - now);
             assert_eq!(pauses.max(), Some(expected));
+            let mut pause = ReadPause::new(2 * MS, start);
+            let mut times = (0..300).map(|step| start + step * gap * MS);
+            assert!(
+                times.all(|now| pause.next_read(now, (count, 0), || has) == now),
+                "no RTP"
+            );
         }
     }
 
     #[test]
-    fn longest_pause_fills_half_of_the_buffer() {
-        let start = Instant::now();
-        let mut pause = ReadPause::new(2 * MS, 200, start);
-        for step in 0..=10 {
-            pause.next_read(start + step * 10 * MS, 80, || [false; 2]);
+    fn longest_pause_applies_to_video_unless_pauses_are_off() {
+        for (configured, expected) in [(2 * MS, 10 * MS), (Duration::ZERO, Duration::ZERO)] {
+            let start = Instant::now();
+            let mut pause = ReadPause::new(configured, start);
+            pause.is_longest = true;
+            let times = (0..300).map(|step| start + step * MS);
+            let pauses = times.map(|now| pause.next_read(now, (2, 2), || [true; 2]) - now);
+            assert_eq!(pauses.max(), Some(expected));
         }
-        assert_eq!(pause.longest(), 25 * MS / 2);
     }
 }

@@ -90,13 +90,10 @@ impl PathService {
             {
                 let ips = reply.ips.iter().filter_map(|ip| ip.parse().ok());
                 for ip in ips.filter(|ip| config.permits(*ip)) {
-                    // A node of version 0.1.0 has a port for each shard. Relay links need the same index here.
-                    let mut first = 0;
-                    for run in
-                        reply.ports[..reply.ports.len().min(own.ports.len())].chunk_by(u32::eq)
-                    {
-                        all.insert((ip, run[0] as u16), (id, first..first + run.len()));
-                        first += run.len();
+                    // All shards share a port. Relay links need the same shard index here.
+                    let shards = 0..reply.ports.len().min(own.ports.len());
+                    if let Some(port) = reply.ports.first() {
+                        all.insert((ip, *port as u16), (id, shards));
                     }
                 }
             }

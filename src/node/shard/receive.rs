@@ -13,26 +13,13 @@ use super::Shard;
 /// Time budget for TCP and TURN connections between UDP polls. A budget is needed because one read
 /// can yield thousands of frames.
 const CONNECTIONS_TIME: Duration = Duration::from_millis(1);
-/// Datagrams that a shard at its CPU quota reads before it sends. Only the packets of one read share send calls,
-/// so a limit of one batch would undo the read pause.
-const READ_MAX_AT_QUOTA: usize = 16 * BATCH_MAX;
 
 impl Shard {
-    /// Returns the number of datagrams from which a read ends although the socket has more.
-    pub(super) fn read_max(&self) -> usize {
-        if self.load.read_pause().is_zero() {
-            BATCH_MAX
-        } else {
-            READ_MAX_AT_QUOTA
-        }
-    }
-
     /// Returns the number of datagrams, apart from receiver reports.
     pub(super) fn receive_datagrams(
         &mut self,
         now: Instant,
         engine: &mut Engine,
-        read_max: usize,
     ) -> io::Result<usize> {
         // Read every socket while the lease is expired, because a process stall may have made the
         // poll's readiness results stale.
@@ -47,15 +34,15 @@ impl Shard {
             if !reads_all && !self.socket.saw_datagram(&self.extra_sockets, at) {
                 continue;
             }
-            match self.receive_from_socket(now, engine, Some(at), read_max) {
+            match self.receive_from_socket(now, engine, Some(at)) {
                 Ok(count) => taken += count,
                 Err(error) => tracing::debug!(%error, "cannot read from an additional socket"),
             }
         }
         self.receive_reports(now, engine, reads_all)?;
-        taken += self.receive_from_socket(now, engine, None, read_max)?;
+        taken += self.receive_from_socket(now, engine, None)?;
         self.handoff.flush();
-        if taken < read_max {
+        if taken < BATCH_MAX {
             self.drained_at = now;
         }
         Ok(taken)
@@ -66,11 +53,11 @@ impl Shard {
         let mut begun = None;
         for _ in 0..self.connections.readable() {
             if begun.get_or_insert_with(Instant::now).elapsed() > CONNECTIONS_TIME {
-                self.load.has_more = true;
                 break;
             }
             self.connections.read_next(now, &mut |from, node, bytes| {
                 taken += 1;
+                self.media_datagrams += usize::from(classify(bytes) == Class::Rtp);
                 self.handling = Some(from);
                 if let Some(fenced) = &mut self.fenced {
                     // A stream has no timestamps.
@@ -127,7 +114,6 @@ impl Shard {
         now: Instant,
         engine: &mut Engine,
         extra_index: Option<usize>,
-        read_max: usize,
     ) -> io::Result<usize> {
         let mut taken = 0;
         let wall = SystemTime::now();
@@ -152,6 +138,7 @@ impl Shard {
                 let load = &mut self.load;
                 load.wait = load.wait.max(age.unwrap_or_default());
                 let class = classify(bytes);
+                self.media_datagrams += usize::from(matches!(class, Class::Rtp | Class::Relay));
                 load.client_datagrams.0 += u64::from(class != Class::Relay);
                 if class == Class::Rtp && load.meter.age_max().is_some_and(|max| age > Some(max)) {
                     load.client_datagrams.1 += 1;
@@ -164,7 +151,7 @@ impl Shard {
                 !engine.is_backed_up()
             })?;
             taken += count;
-            if !self.end_read(engine, count) && (count < BATCH_MAX || taken >= read_max) {
+            if !self.end_read(engine, count) {
                 return Ok(taken);
             }
         }

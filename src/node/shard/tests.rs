@@ -18,11 +18,23 @@ fn start_several(count: usize) -> (Shards, mpsc::Receiver<ShardEvent>, Arc<Metri
     let config = EngineConfig::new(NodeId(1), BootId(1), [7; 32], certificate, vec![], [0; 32]);
     let port = SharedPort::bind(([127, 0, 0, 1], 0).into(), &[], count).expect("a socket");
     let lease = Lease::new(Instant::now());
+    let own = crate::mesh::LocalNode {
+        node: NodeId(1),
+        boot: BootId(1),
+        cluster_id: String::new(),
+        config_hash: [0; 32],
+    };
+    let channels = flotilla_raft::Channels::new(flotilla_raft::Tls::from_secrets("secret", &[]));
+    let hub = Hub::new(
+        NodeId(1),
+        crate::mesh::Mesh::new(own, channels, metrics.clone()),
+        metrics.clone(),
+    );
     let (shards, events) = Shards::start(
         port,
         &config,
         (Duration::ZERO, 0),
-        &lease,
+        (&lease, &hub),
         &metrics,
         &mpsc::channel(1).0,
     )

@@ -18,7 +18,6 @@ use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::State;
 use flotilla_model::id::{BootId, Epoch, Identity, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
-use flotilla_model::routing::shard_of;
 use flotilla_signal::media::Target;
 use flotilla_signal::session::SessionSnapshot;
 use tracing::debug;
@@ -63,14 +62,13 @@ pub(crate) fn standbys_of(
         let node = state.node(id?)?;
         let shard = node
             .standby_addresses
-            .get(shard_of(room, node.standby_addresses.len()))?;
+            .get(participant.next_shard(room, node.standby_addresses.len()))?;
         Some(Standby {
             id: (node.id, node.liveness_epoch()),
             addresses: shard.0.clone(),
         })
     };
-    // A home of version 0.1.0 would ignore the ceilings that it inherits.
-    let remote = if takes_remote && state.all_read(18) {
+    let remote = if takes_remote {
         describe(state.remote_standby(&participant.sid, participant.home))
     } else {
         None
@@ -228,6 +226,7 @@ impl CheckpointSender {
             room: session.room.0.clone(),
             sid: session.sid.0.clone(),
             epoch: session.epoch.0,
+            is_spread: session.is_spread,
             ..parts
         };
         self.takeover.store.put_local(Instant::now(), checkpoint)

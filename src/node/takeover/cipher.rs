@@ -9,7 +9,7 @@ use std::io::Read as _;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::bufread::{DeflateDecoder, DeflateEncoder};
-use flotilla_media::peer::snapshot::{ConnectionSnapshot, Descriptions, decode, encode};
+use flotilla_media::peer::snapshot::{BYTES_MAX, ConnectionSnapshot, Descriptions, decode, encode};
 use flotilla_model::id::ParticipantSid;
 use flotilla_signal::session::SessionSnapshot;
 use minicbor::{Decode, Encode};
@@ -18,9 +18,6 @@ use crate::secret::Secrets;
 
 /// Rotation period of the snapshot encryption key, in milliseconds.
 const PERIOD_MS: u64 = 3_600_000;
-
-/// Maximum size of a snapshot after decompression, in bytes.
-const INFLATED_BYTES_MAX: u64 = 4 << 20;
 
 /// A part of a takeover checkpoint that [`SnapshotCipher`] can encrypt.
 pub(super) trait Snapshot: Encode<()> + for<'b> Decode<'b, ()> {
@@ -66,7 +63,7 @@ impl SnapshotCipher {
         let mut plain = encode(snapshot);
         if T::IS_COMPRESSED {
             let encoded = std::mem::take(&mut plain);
-            DeflateEncoder::new(&encoded[..], Compression::fast())
+            DeflateEncoder::new(&encoded[..], Compression::new(2))
                 .read_to_end(&mut plain)
                 .expect("reading a slice cannot fail");
         }
@@ -85,7 +82,7 @@ impl SnapshotCipher {
         if T::IS_COMPRESSED {
             let compressed = std::mem::take(&mut plain);
             DeflateDecoder::new(&compressed[..])
-                .take(INFLATED_BYTES_MAX)
+                .take(BYTES_MAX as u64)
                 .read_to_end(&mut plain)
                 .ok()?;
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::takeover::claim::{Claimant, Link, Move, Reply, Report, Responder, Response};
 use flotilla_control::takeover::{CheckpointInfo, Mode};
-use flotilla_media::peer::sctp::ReceiveLog;
+use flotilla_media::peer::sctp::{ReceiveLog, SentMessage};
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, decode};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 
@@ -22,8 +22,8 @@ use tracing::info;
 
 use super::{SessionRef, Takeover};
 
-use crate::mesh::Claims;
-use crate::mesh::proto::{ClaimReply, ClaimRequest, LogCopy};
+use crate::mesh::proto::{ClaimReply, ClaimRequest};
+use crate::mesh::{Body, Claims, Inbound};
 use crate::peers::Transports;
 use crate::shard::ShardCommand;
 
@@ -66,13 +66,21 @@ impl ClaimReply {
         copies
             .filter_map(|copy| {
                 let mut log: ReceiveLog = decode(&copy.log).ok()?;
-                // A home in another region, or of version 0.1.0, has sent checkpoints but no log.
+                // A home in another region has sent checkpoints but no log.
                 if Some(copy.epoch) < newest {
                     log.mark_outdated();
                 }
                 Some(log)
             })
             .collect()
+    }
+
+    /// Returns what the previous homes have sent to the client since about their last checkpoints.
+    /// Older epochs count too: a standby can write a checkpoint, and hand the client on, before it has asked for a SACK.
+    fn sent_messages(replies: &[Self]) -> Vec<SentMessage> {
+        let copies = replies.iter().flat_map(|reply| &reply.logs);
+        let lists = copies.filter_map(|copy| decode::<Vec<SentMessage>>(&copy.sent).ok());
+        lists.flatten().collect()
     }
 }
 
@@ -154,6 +162,7 @@ impl Takeover {
         let newest = outcome.connections;
         let mut transports = Transports {
             logs: Vec::new(),
+            sent: Vec::new(),
             publisher: newest.and_then(|newest| open(&newest.publisher)),
             subscriber: newest.and_then(|newest| open(&newest.subscriber)),
             descriptions: newest.and_then(|newest| self.cipher.open(sid, &newest.descriptions)),
@@ -181,11 +190,13 @@ impl Takeover {
         };
 
         transports.logs = ClaimReply::receive_logs(claimant.replies());
+        transports.sent = ClaimReply::sent_messages(claimant.replies());
         // The previous home may still forward the client's older messages. The wait for them starts now, while the
         // SDK pauses after its resume.
         if mode == Mode::Proxied {
-            self.hub
-                .with_rooms(|rooms, _| rooms.expect_sender(room, sid, claimed.acknowledged));
+            self.hub.with_rooms(|rooms, now| {
+                rooms.expect_sender(now.instant, room, sid, claimed.acknowledged)
+            });
         }
         self.history.adopted(sid, *epoch, mode);
         info!(
@@ -298,8 +309,16 @@ impl Takeover {
 
 #[tonic::async_trait]
 impl Claims for Takeover {
-    fn store_log(&self, copy: LogCopy) {
-        self.store.put_log(Instant::now(), copy);
+    fn receive(&self, inbound: Inbound) -> Option<Inbound> {
+        // The queue would let a claim overtake an acknowledged copy, and would cost each message a wakeup.
+        match inbound.body {
+            Body::LogCopy(copy) => self.store.put_log(Instant::now(), copy),
+            Body::Data(_) | Body::ReplayRequest(_) | Body::ReplayEnd(_) | Body::Backpressure(_) => {
+                self.hub.receive(inbound);
+            }
+            _ => return Some(inbound),
+        }
+        None
     }
 
     async fn claim(&self, request: ClaimRequest) -> ClaimReply {
@@ -331,7 +350,32 @@ impl Claims for Takeover {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_media::peer::sctp::MessageNumber;
+    use flotilla_media::peer::snapshot::encode;
+
     use super::*;
+
+    #[test]
+    fn sent_messages_outlast_a_home_that_only_passed_the_client_on() {
+        let sent = vec![SentMessage {
+            tag: 7,
+            tsn: 10,
+            number: MessageNumber {
+                origin: "PA_bob".into(),
+                sequence: 3,
+            },
+        }];
+        let reply = ClaimReply {
+            epoch: 13,
+            logs: vec![crate::mesh::proto::LogCopy {
+                epoch: 12,
+                sent: encode(&sent).into(),
+                ..Default::default()
+            }],
+            ..ClaimReply::default()
+        };
+        assert_eq!(ClaimReply::sent_messages(&[reply]), sent);
+    }
 
     /// Returns the session snapshot, `last_sequence` and `acknowledged` of a claim with these replies.
     fn outcome(replies: &[ClaimReply]) -> (Vec<u8>, u32, u32) {

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use flotilla_media::peer::snapshot::ConnectionSnapshot;
 use flotilla_model::id::{NodeId, ParticipantSid};
-use flotilla_model::routing::shard_of;
+use flotilla_model::routing::shard_for;
 use flotilla_signal::media::Target;
 use tokio::sync::oneshot;
 use tracing::info;
@@ -60,8 +60,11 @@ impl Takeover {
             .state()
             .node(new_home)
             .map(|node| node.relay_addresses.len());
+        let spread = session.is_spread.then_some(&session.sid);
         if snapshots.is_empty()
-            || shards.is_some_and(|shards| shard_of(&session.room, shards) != session.shard.index)
+            || shards.is_some_and(|shards| {
+                shard_for(&session.room, spread, shards) != session.shard.index
+            })
         {
             return;
         }

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_control::takeover::{CheckpointInfo, Mode, Trigger, choose_mode};
 use flotilla_media::command::Command;
 use flotilla_media::peer::snapshot::{ConnectionSnapshot, PathSnapshot};
@@ -14,6 +15,7 @@ use flotilla_model::command::{self, Rehome};
 use flotilla_model::event::{self, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
+use flotilla_model::routing::shard_for;
 use flotilla_signal::media::Target;
 use flotilla_signal::session::RestoredTracks;
 use tokio::sync::oneshot;
@@ -27,6 +29,9 @@ use crate::shard::{ShardCommand, ShardHandle};
 
 /// Assumed network delay of a takeover checkpoint, used to estimate the checkpoint's age.
 const CHECKPOINT_DELAY: Duration = Duration::from_millis(20);
+
+/// A connection's snapshot, and its sealed descriptions. Only the restore itself takes the time to open those.
+type Opened = (Target, ConnectionSnapshot, Bytes);
 
 /// The shard and the key under which this node would restore a participant's connections. Dropping
 /// it stops the keepalives.
@@ -64,9 +69,15 @@ impl Takeover {
             return;
         };
         let sid = ParticipantSid(checkpoint.sid.clone());
+        let spread = checkpoint.is_spread.then_some(&sid);
+        let shard = shard_for(
+            &checkpoint.room.as_str().into(),
+            spread,
+            shards.handles().len(),
+        );
         let reserve = || Reservation {
             key: shards.new_session_key(),
-            shard: shards.of_room(&checkpoint.room.as_str().into()).clone(),
+            shard: shards.handles()[shard].clone(),
             moved_in: None,
         };
         let is_ours = |path: &PathSnapshot| {
@@ -181,7 +192,13 @@ impl Takeover {
             Some((epoch, liveness)) if epoch == session.epoch => liveness,
             _ => self.liveness_epoch()?,
         };
-        let connections = self.open_checkpoint(session.participant(&state)?, replaced, liveness)?;
+        let mut connections = Vec::new();
+        for (target, mut snapshot, descriptions) in
+            self.open_checkpoint(session.participant(&state)?, replaced, liveness)?
+        {
+            snapshot.descriptions = Some(self.cipher.open(&session.sid, &descriptions)?);
+            connections.push((target, snapshot));
+        }
         let tracks = session.restore(&state, None, connections).await?;
         // The engine has needed the client's address from the keepalives until now.
         drop(reservation);
@@ -199,7 +216,7 @@ impl Takeover {
         participant: &Participant,
         replaced: Epoch,
         liveness: LivenessEpoch,
-    ) -> Option<Vec<(Target, ConnectionSnapshot)>> {
+    ) -> Option<Vec<Opened>> {
         if participant.has_signalling() && !participant.presence.awaits_client {
             return None;
         }
@@ -212,7 +229,7 @@ impl Takeover {
         participant: &Participant,
         replaced: Epoch,
         liveness: LivenessEpoch,
-    ) -> Option<Vec<(Target, ConnectionSnapshot)>> {
+    ) -> Option<Vec<Opened>> {
         let sid = &participant.sid;
         let stored = self.store.checkpoint(sid)?;
         let checkpoint = CheckpointInfo {
@@ -255,8 +272,10 @@ impl Takeover {
             // RTP timestamps must advance by the checkpoint's whole age. Otherwise they continue in the past, and
             // receivers drop the media.
             snapshot.path = Some(path.aged(received_at.elapsed() + CHECKPOINT_DELAY));
-            snapshot.descriptions = Some(self.cipher.open(sid, descriptions)?);
-            opened.push((target, snapshot));
+            if descriptions.is_empty() {
+                return None;
+            }
+            opened.push((target, snapshot, descriptions.clone()));
         }
         (!opened.is_empty()).then_some(opened)
     }

@@ -3,16 +3,17 @@
 //! Local sessions and other nodes add encrypted checkpoints. Takeover claims and the standby
 //! read them, and the `Follower` task removes them. Callers pass in the current time.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_media::peer::sctp::ReceiveLog;
+use flotilla_media::peer::sctp::{ReceiveLog, SentMessage};
 use flotilla_media::peer::snapshot::{decode, encode};
 use flotilla_model::State;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, NodeId, ParticipantSid, RoomName};
 use flotilla_model::participant::Participant;
+use flotilla_rooms::Reached;
 use flotilla_signal::media::Target;
 
 use super::checkpoint::Credits;
@@ -26,12 +27,27 @@ mod tests;
 /// their takeovers need a DTLS handshake.
 const PARTICIPANTS_MAX: usize = 64 * 1024;
 /// Maximum size of one snapshot in a checkpoint, in bytes. Larger snapshots are dropped.
-const PART_BYTES_MAX: usize = 64 * 1024;
-/// Maximum size of a connection's offer and answer, in bytes. That is enough for about 100 video tracks.
-const DESCRIPTIONS_BYTES_MAX: usize = 512 * 1024;
+const PART_BYTES_MAX: usize = 256 * 1024;
+/// Maximum size of a connection's deflated offer and answer, in bytes.
+const DESCRIPTIONS_BYTES_MAX: usize = 1024 * 1024;
+/// Number of a client's last messages whose TSNs are stored. Of the older ones, each origin's last is kept, for as many
+/// origins.
+const SENT_MAX: usize = 256;
 /// How long the store keeps takeover claims, `ProxyOffer`s and unneeded checkpoints. Must be longer
 /// than a takeover, and longer than this node's Raft replication lag.
 const RETENTION: Duration = Duration::from_secs(10);
+
+fn compact(sent: &mut VecDeque<SentMessage>) {
+    if sent.len() > 3 * SENT_MAX {
+        let older: Vec<_> = sent.drain(..sent.len() - SENT_MAX).collect();
+        let mut origins = BTreeSet::new();
+        let lasts = older
+            .into_iter()
+            .rev()
+            .filter(|one| origins.insert(one.number.origin.clone()));
+        lasts.take(SENT_MAX).for_each(|one| sent.push_front(one));
+    }
+}
 
 /// Stores each participant's takeover state, such as checkpoints and proxy offers.
 pub struct Store {
@@ -46,8 +62,8 @@ struct Entry {
     /// The participant's room, if a checkpoint has named it.
     room: Option<RoomName>,
     checkpoint: Option<StoredCheckpoint>,
-    /// The receive logs of the publisher and subscriber connections.
-    logs: [Option<Box<StoredLog>>; 2],
+    /// The receive logs of the publisher and subscriber connections, and the sent messages.
+    logs: [Option<Box<StoredLog>>; 3],
     /// The epoch and arrival time of the last takeover claim from another node.
     claim: Option<(Epoch, Instant)>,
     proxy: Option<Box<Proxy>>,
@@ -65,6 +81,8 @@ struct StoredLog {
     epoch: u64,
     updated_at: Instant,
     log: Option<ReceiveLog>,
+    /// The last messages to the client in that epoch, oldest first.
+    sent: VecDeque<SentMessage>,
 }
 
 /// A request to forward a client's packets to its new home. The forwarding may already have
@@ -118,22 +136,38 @@ impl Store {
 
     /// Merges a copy into the stored receive log. Ignores a home whose successor has already sent its whole log.
     pub fn put_log(&self, now: Instant, copy: proto::LogCopy) {
-        let Ok(log) = decode::<ReceiveLog>(&copy.log) else {
+        let log = decode::<ReceiveLog>(&copy.log).ok();
+        let sent = decode::<Vec<SentMessage>>(&copy.sent).unwrap_or_default();
+        if log.is_none() && sent.is_empty() {
             return;
-        };
+        }
         let mut entries = self.lock();
         let entry = entries.entry(ParticipantSid(copy.sid)).or_default();
-        let stored = entry.logs[usize::from(copy.is_subscriber)].get_or_insert_with(|| {
+        // The sent messages have their own slot, because their epoch says nothing about a receive log.
+        let slot = if log.is_some() {
+            usize::from(copy.is_subscriber)
+        } else {
+            2
+        };
+        let stored = entry.logs[slot].get_or_insert_with(|| {
             Box::new(StoredLog {
                 epoch: 0,
                 updated_at: now,
                 log: None,
+                sent: VecDeque::new(),
             })
         });
+        if stored.epoch < copy.epoch {
+            stored.sent.clear();
+        }
         if stored.epoch <= copy.epoch {
             stored.epoch = copy.epoch;
             stored.updated_at = now;
-            log.merge_into(&mut stored.log);
+            stored.sent.extend(sent);
+            compact(&mut stored.sent);
+            if let Some(log) = log {
+                log.merge_into(&mut stored.log);
+            }
         }
     }
 
@@ -193,13 +227,9 @@ impl Store {
             .count()
     }
 
-    /// Completes a claim reply by adding the participant's stored checkpoint.
+    /// Builds a claim reply from what has `reached` this node, and the participant's stored checkpoint.
     #[must_use]
-    pub fn complete_reply(
-        &self,
-        sid: &ParticipantSid,
-        reply: proto::ClaimReply,
-    ) -> proto::ClaimReply {
+    pub fn complete_reply(&self, sid: &ParticipantSid, reached: Reached) -> proto::ClaimReply {
         let parts = self.checkpoint(sid).unwrap_or_default().parts;
         let entries = self.lock();
         let logs = entries
@@ -209,12 +239,11 @@ impl Store {
             .flatten();
         proto::ClaimReply {
             logs: logs
-                .filter_map(|stored| {
-                    Some(proto::LogCopy {
-                        epoch: stored.epoch,
-                        log: encode(stored.log.as_ref()?).into(),
-                        ..Default::default()
-                    })
+                .map(|stored| proto::LogCopy {
+                    epoch: stored.epoch,
+                    log: stored.log.as_ref().map(encode).unwrap_or_default().into(),
+                    sent: encode(&stored.sent).into(),
+                    ..Default::default()
                 })
                 .collect(),
             epoch: parts.epoch,
@@ -227,7 +256,10 @@ impl Store {
             publisher: parts.publisher,
             subscriber: parts.subscriber,
             session: parts.session,
-            ..reply
+            in_room: reached.in_room,
+            last_sequence: reached.last_sequence,
+            reached: reached.reached,
+            ..Default::default()
         }
     }
 
@@ -303,11 +335,7 @@ impl Store {
     pub fn expire(&self, now: Instant, state: &State) {
         self.lock().retain(|sid, entry| {
             let room = entry.room.as_ref().and_then(|room| state.rooms.get(room));
-            // A node of an older version does not name the room.
-            let is_unnamed = entry.room.is_none() && entry.checkpoint.is_some();
-            let all = state.rooms.values().take_while(|_| is_unnamed);
-            let mut rooms = room.into_iter().chain(all);
-            let participant = rooms.find_map(|room| room.participants.with_sid(sid));
+            let participant = room.and_then(|room| room.participants.with_sid(sid));
             let is_needed = participant.is_some_and(|one| {
                 one.home == self.node || state.standbys(one).any(|id| id == self.node)
             });
@@ -444,6 +472,7 @@ impl StoredCheckpoint {
         }
         parts.room = new.room;
         parts.sid = new.sid;
+        parts.is_spread = new.is_spread;
         parts.epoch = new.epoch;
         parts.number = new.number;
         for (stored, part) in [

@@ -27,7 +27,7 @@ impl AudienceMetrics {
             )?,
             limited: make.counters(
                 "flotilla_audience_messages_limited_total",
-                "Data messages that were withheld from viewers, or dropped",
+                "Data messages that the limits of an audience have delayed, withheld from viewers, or dropped",
                 &["outcome"],
             )?,
         })
@@ -52,7 +52,7 @@ impl AudienceMetrics {
     }
 
     /// Adds to the counts of limited data messages.
-    pub fn count(&self, limited: [(&'static str, u64); 2]) {
+    pub fn count(&self, limited: [(&'static str, u64); 3]) {
         for (outcome, count) in limited.into_iter().filter(|(_, count)| *count > 0) {
             self.limited.with_label_values(&[outcome]).inc_by(count);
         }

@@ -147,7 +147,7 @@ impl Selection {
                 restart_policy: body.never_restarts.into(),
                 deployment: body.deployment.clone(),
                 attributes: body.attributes.clone().into_iter().collect(),
-                thread_id: String::new(),
+                ..Default::default()
             }
         });
         listed.collect()

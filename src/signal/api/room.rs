@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Outcome, ParticipantUpdate, Rejection, Reply};
-use flotilla_model::id::{Identity, ParticipantSid, RoomName, TrackSid, UnixMillis};
+use flotilla_model::id::{Identity, RoomName, TrackSid, UnixMillis};
 use flotilla_model::limit;
 use flotilla_model::limit::REVOCATION_LEEWAY_MS;
 use flotilla_model::participant::LeaveReason;
@@ -153,7 +153,7 @@ pub struct SendData {
     /// The destination room.
     pub room: RoomName,
     /// The nonce that identifies retries of this `SendData` call. See [`crate::data::Nonces`].
-    pub nonce: Option<[u8; 16]>,
+    pub(super) nonce: Option<[u8; 16]>,
     bytes_max: usize,
     request: proto::SendDataRequest,
 }
@@ -660,18 +660,13 @@ impl SendData {
         };
         let payload = packet.encode_to_vec();
         check_size("data with its envelope", payload.len(), self.bytes_max)?;
+        let channel = match body.kind() {
+            proto::data_packet::Kind::Reliable => Channel::Reliable,
+            proto::data_packet::Kind::Lossy => Channel::Lossy,
+        };
         Ok(DataOut {
-            from: ParticipantSid(String::new()),
-            from_identity: Identity(String::new()),
-            channel: match body.kind() {
-                proto::data_packet::Kind::Reliable => Channel::Reliable,
-                proto::data_packet::Kind::Lossy => Channel::Lossy,
-            },
             destinations,
-            sequence: 0,
-            content: content::USER,
-            payload: payload.into(),
-            sender: Default::default(),
+            ..DataOut::new(channel, content::USER, payload.into())
         })
     }
 

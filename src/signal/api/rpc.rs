@@ -84,14 +84,13 @@ pub(super) fn perform(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Ca
         ..proto::DataPacket::default()
     };
     let message = DataOut {
-        from: "".into(),
         from_identity: caller.clone().into(),
-        channel: Channel::Reliable,
         destinations: vec![callee.clone()],
-        sequence: 0,
-        content: content::RPC_REQUEST,
-        payload: packet.encode_to_vec().into(),
-        sender: Default::default(),
+        ..DataOut::new(
+            Channel::Reliable,
+            content::RPC_REQUEST,
+            packet.encode_to_vec().into(),
+        )
     };
     let timeout = Duration::from_millis(response_timeout_ms.into());
     Ok(Call::Rpc(Rpc {

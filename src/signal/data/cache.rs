@@ -44,7 +44,7 @@ impl CachedMessage {
 #[derive(Clone, Debug)]
 pub struct Cache {
     messages: VecDeque<CachedMessage>,
-    /// The cached sequence numbers, per sender.
+    /// The cached sequence numbers, per origin.
     numbers: BTreeMap<ParticipantSid, BTreeSet<u32>>,
     bytes: usize,
     age_max: Duration,
@@ -90,7 +90,10 @@ impl Cache {
         if !message.is_replayable() {
             return;
         }
-        let numbers = self.numbers.entry(message.from.clone()).or_default();
+        let numbers = match self.numbers.get_mut(message.origin()) {
+            Some(numbers) => numbers,
+            None => self.numbers.entry(message.origin().clone()).or_default(),
+        };
         if numbers.insert(message.sequence) {
             self.bytes += message.payload.len();
             self.messages.push_back(sent);
@@ -121,10 +124,16 @@ impl Cache {
         })
     }
 
-    /// Removes all messages of `sender`.
+    /// Returns whether a message of this origin is cached.
+    #[must_use]
+    pub fn has(&self, origin: &ParticipantSid) -> bool {
+        self.numbers.contains_key(origin)
+    }
+
+    /// Removes the messages that `sender` has numbered.
     pub fn forget(&mut self, sender: &ParticipantSid) {
         if self.numbers.remove(sender).is_some() {
-            self.messages.retain(|sent| sent.message.from != *sender);
+            self.messages.retain(|sent| sent.message.origin() != sender);
             let sizes = self.messages.iter().map(|sent| sent.message.payload.len());
             self.bytes = sizes.sum();
         }
@@ -142,10 +151,10 @@ impl Cache {
                 break;
             }
             self.bytes -= message.payload.len();
-            if let Some(numbers) = self.numbers.get_mut(&message.from) {
+            if let Some(numbers) = self.numbers.get_mut(message.origin()) {
                 numbers.remove(&message.sequence);
                 if numbers.is_empty() {
-                    self.numbers.remove(&message.from);
+                    self.numbers.remove(message.origin());
                 }
             }
             self.messages.pop_front();
@@ -153,27 +162,43 @@ impl Cache {
     }
 }
 
+/// Number of nonces that are kept at any age, as in LiveKit.
+const NONCES_MIN: usize = 100;
 /// Maximum number of stored nonces per room.
-const NONCES_MAX: usize = 100;
+const NONCES_MAX: usize = 64 * 1024;
+/// How long a nonce is kept. A call can take 8 s to fail, and its retries as long.
+const NONCE_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The nonces of a room's recent `SendData` calls, for deduplicating retries.
+/// The nonces of recent `SendData` calls, for deduplicating retries.
 #[derive(Clone, Debug, Default)]
-pub struct Nonces(VecDeque<[u8; 16]>);
+pub struct Nonces {
+    by_age: VecDeque<(Instant, [u8; 16])>,
+    all: BTreeSet<[u8; 16]>,
+}
 
 impl Nonces {
     /// Stores a nonce and returns whether it is new. Returns true for `None`.
-    pub fn insert(&mut self, nonce: Option<[u8; 16]>) -> bool {
+    pub fn insert(&mut self, now: Instant, nonce: Option<[u8; 16]>) -> bool {
         let Some(nonce) = nonce else {
             return true;
         };
-        if self.0.contains(&nonce) {
-            return false;
+        let is_new = self.all.insert(nonce);
+        if is_new {
+            self.by_age.push_back((now, nonce));
+            self.evict(now);
         }
-        if self.0.len() >= NONCES_MAX {
-            self.0.pop_front();
+        is_new
+    }
+
+    /// Forgets the nonces that are too old or too many.
+    pub fn evict(&mut self, now: Instant) {
+        while let count @ NONCES_MIN.. = self.by_age.len().saturating_sub(1)
+            && let Some((_, nonce)) = self
+                .by_age
+                .pop_front_if(|(at, _)| count >= NONCES_MAX || *at + NONCE_AGE_MAX < now)
+        {
+            self.all.remove(&nonce);
         }
-        self.0.push_back(nonce);
-        true
     }
 }
 
@@ -187,12 +212,8 @@ mod tests {
         Arc::new(DataOut {
             from: "PA_a".into(),
             from_identity: "a".into(),
-            sender: Default::default(),
-            channel: Channel::Reliable,
-            destinations: Vec::new(),
             sequence,
-            content: 2,
-            payload: Bytes::from(vec![0; bytes]),
+            ..DataOut::new(Channel::Reliable, 2, Bytes::from(vec![0; bytes]))
         })
     }
 
@@ -294,15 +315,16 @@ mod tests {
     }
 
     #[test]
-    fn send_data_retry_is_detected_only_while_its_nonce_is_among_the_last_100() {
+    fn send_data_retry_is_detected_for_a_minute_or_among_the_last_100_nonces() {
         let mut nonces = Nonces::default();
         let nonce = |number: u8| Some([number; 16]);
-        assert!(nonces.insert(nonce(0)));
-        assert!(!nonces.insert(nonce(0)));
-        assert!(nonces.insert(None) && nonces.insert(None));
-        for number in 1..=100 {
-            assert!(nonces.insert(nonce(number)));
-        }
-        assert!(nonces.insert(nonce(0)));
+        let start = crate::fixture::start();
+        assert!(nonces.insert(start, None) && nonces.insert(start, None));
+        assert!((0..=200).all(|number| nonces.insert(start, nonce(number))));
+        nonces.evict(start + NONCE_AGE_MAX);
+        assert!(!nonces.insert(start, nonce(0)));
+        nonces.evict(start + 2 * NONCE_AGE_MAX);
+        assert!(!nonces.insert(start, nonce(101)));
+        assert!(nonces.insert(start, nonce(100)));
     }
 }

@@ -138,6 +138,7 @@ fn participant() -> proto::ParticipantInfo {
 #[expect(deprecated, reason = "older clients read the deprecated fields")]
 fn permission() -> proto::ParticipantPermission {
     proto::ParticipantPermission {
+        can_receive_sensitive_data: Vec::new(),
         can_subscribe: true,
         can_publish: true,
         can_publish_data: true,

@@ -55,8 +55,6 @@ pub(super) struct Core {
     /// Whether the media engine has yet to create this session's peer connections. Media commands
     /// are dropped until then.
     pub(super) peers_pending: bool,
-    /// Whether other nodes still have to replay data messages after a takeover.
-    pub(super) replays_pending: bool,
     /// The room's recent departures, for the next full participant list.
     pub(super) departures: Option<Vec<super::Departure>>,
     /// The room's encoded participants, for the next full participant list.
@@ -112,7 +110,6 @@ impl Core {
             lease_expired: false,
             forwarder: None,
             peers_pending: false,
-            replays_pending: false,
             departures: None,
             infos: Infos::default(),
             kind: SessionKind::Sdk,

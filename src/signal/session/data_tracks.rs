@@ -17,14 +17,11 @@ use proto::data_track_subscriber_handles::PublishedDataTrack;
 use proto::request_response::{Reason, Request};
 use proto::signal_response::Message;
 
-use super::Output;
 use super::blobs::custom_encoding;
 use super::core::Core;
 use super::live::Live;
 use super::proposals::Purpose;
 use crate::convert::data_track_info;
-use crate::data::{DataOut, TRACK_HANDLE};
-use crate::media::Channel;
 use crate::roster::{BATCH_ABOVE, View};
 
 /// Maximum length of a data track's name, as in LiveKit.
@@ -39,21 +36,6 @@ pub(super) struct DataTracks {
     pending_subscriptions: BTreeSet<TrackSid>,
     /// Whether each published track has subscribers.
     demand: BTreeMap<TrackSid, bool>,
-}
-
-/// A `SignalResponse` with LiveKit 1.14's `DataTrackDemandUpdate`, which `livekit-protocol` lacks.
-#[derive(prost::Message)]
-struct DemandResponse {
-    #[prost(message, required, tag = "32")]
-    update: DemandUpdate,
-}
-
-#[derive(prost::Message)]
-struct DemandUpdate {
-    #[prost(uint32, tag = "1")]
-    pub_handle: u32,
-    #[prost(bool, tag = "2")]
-    has_subscribers: bool,
 }
 
 impl DataTracks {
@@ -325,48 +307,16 @@ impl Live {
                         && known.map_or(one.wants_all_data, |known| known.handle.is_some())
                 });
             if sent.get(&track.sid) != Some(&has_subscribers) {
-                let update = DemandUpdate {
+                let update = proto::DataTrackDemandUpdate {
                     pub_handle: (*handle).into(),
                     has_subscribers,
                 };
-                core.output(Output::Encoded(
-                    DemandResponse { update }.encode_to_vec().into(),
-                ));
+                core.reply(Message::DataTrackDemandUpdate(update));
             }
             self.data_tracks
                 .demand
                 .insert(track.sid.clone(), has_subscribers);
         }
-    }
-
-    /// Forwards a data track packet from the client to the room.
-    pub(super) fn send_track_packet(&self, core: &mut Core, packet: &[u8]) {
-        let message = DataOut {
-            from: self.me.sid.clone(),
-            from_identity: self.me.identity.clone(),
-            channel: Channel::DataTrack,
-            destinations: Vec::new(),
-            sequence: 0,
-            content: 0,
-            payload: packet.to_vec().into(),
-            sender: bytes::Bytes::new(),
-        };
-        match message.data_track(&self.room) {
-            Some(_) => core.output(Output::Data(Arc::new(message))),
-            None => core.discards.refused_data += 1,
-        }
-    }
-
-    /// Rewrites a data track packet to use this subscriber's handle (16-bit id) for the track.
-    /// Returns `None` if the client is not subscribed.
-    pub(super) fn track_packet_for_client(&self, message: &DataOut) -> Option<Vec<u8>> {
-        let (publisher, track) = message.data_track(&self.room)?;
-        let handle = self.me.data_handle(publisher, track)?;
-        let mut packet = message.payload.to_vec();
-        packet
-            .get_mut(TRACK_HANDLE)?
-            .copy_from_slice(&handle.to_be_bytes());
-        Some(packet)
     }
 }
 

@@ -3,7 +3,7 @@
 //! Room events already arrive while the join is being committed. The response is built from the
 //! newest room state seen, so the client misses no update and gets none twice.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,6 @@ use super::proposals::Purpose;
 use super::{CommitError, Input, Output, data_tracks};
 use crate::config::{PROTOCOL, RoomTemplate};
 use crate::connect::{self, HttpError, JoinParameters};
-use crate::data::DataOut;
 use crate::media;
 use crate::token::Claims;
 use crate::{convert, wire};
@@ -37,9 +36,6 @@ pub(super) struct Pending {
     newest: Option<Arc<Room>>,
     /// The leave reason, if an event has already removed this participant.
     removed: Option<LeaveReason>,
-    /// Data messages received before the join completed. A full queue drops the oldest.
-    data: VecDeque<Arc<DataOut>>,
-    data_bytes: usize,
 }
 
 impl Pending {
@@ -93,8 +89,6 @@ impl Pending {
             newest: None,
             subscriptions: BTreeMap::new(),
             removed: None,
-            data: VecDeque::new(),
-            data_bytes: 0,
         }
     }
 
@@ -117,25 +111,12 @@ impl Pending {
         }
     }
 
-    /// Buffers the room state and data messages that arrive during the join. Client requests before
+    /// Keeps the room state that arrives during the join. Client requests before
     /// the join response are ignored.
-    pub(super) fn handle(&mut self, core: &mut Core, input: Input<'_>) {
+    pub(super) fn handle(&mut self, input: Input<'_>) {
         match input {
             Input::Snapshot { room: Some(room) } => self.newest = Some(Arc::clone(room)),
             Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
-            Input::Data(message) if message.channel.is_lossy() => {
-                core.discards.overflowed_data += 1
-            }
-            Input::Data(message) => {
-                self.data_bytes += message.payload.len();
-                self.data.push_back(message);
-                while self.data_bytes > core.config.limits.data_queue_bytes_max
-                    && let Some(oldest) = self.data.pop_front()
-                {
-                    self.data_bytes -= oldest.payload.len();
-                    core.discards.overflowed_data += 1;
-                }
-            }
             _ => {}
         }
     }
@@ -188,11 +169,9 @@ impl Pending {
         let others = live.others(core);
         core.reply_encoded(wire::join_response(&live.join_response(core), &others));
         live.refresh_token(core, now);
+        live.start_data(core, false);
         live.start_media(core, parameters);
         live.propose_subscriptions(core, std::mem::take(&mut self.subscriptions));
-        for message in std::mem::take(&mut self.data) {
-            live.handle_room_data(core, &message);
-        }
         let flow = match self.removed {
             Some(reason) => super::leave::handle_removed(core, reason),
             None => Flow::Stay,
@@ -249,6 +228,7 @@ pub(super) fn join_of(
         setup: None,
         owner: None,
         audience_after: None,
+        is_spread: None,
     }
 }
 

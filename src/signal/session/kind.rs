@@ -88,12 +88,6 @@ impl SessionKind {
         }
     }
 
-    /// Whether the client's reliable messages are numbered, confirmed and replayed after a takeover.
-    #[must_use]
-    pub const fn replays_data(self) -> bool {
-        self.is_logged()
-    }
-
     /// Whether the standby needs each new [`super::SessionSnapshot`].
     #[must_use]
     pub const fn checkpoints_session(self) -> bool {

@@ -1,6 +1,5 @@
 //! Handles a session's inputs while its participant is in the room.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,13 +23,11 @@ use super::publish::Published;
 use super::resource::Resource;
 use super::stream_state::StreamStates;
 use super::subscribe::Subscribed;
-use super::takeover::reorder::ReorderBuffer;
 use super::takeover::socketless::Socketless;
 use super::takeover::sync::Unsynced;
 use super::update::LastSent;
 use super::viewer::Introduced;
 use super::{CommitError, Exchanges, Input, blobs, leave, negotiate, publish, subscribe};
-use crate::data::DataOut;
 use crate::media;
 
 #[derive(Debug)]
@@ -56,7 +53,6 @@ pub(super) struct Live {
     /// Rate limiter for the client's SDP offers.
     pub(super) offers: Offers,
     pub(super) fallback: Fallback,
-    /// Data channel queues and sequence numbers.
     pub(super) channels: Channels,
     pub(super) data_tracks: DataTracks,
     pub(super) blob_reads: blobs::BlobReads,
@@ -94,12 +90,6 @@ pub(super) struct Live {
     pub(super) disconnect_on_resume: Option<super::resume::Disconnect>,
     /// Time at which the client stops being a simulated active speaker (`SimulateScenario`).
     pub(super) speech_until: Option<Instant>,
-    /// Data messages buffered while [`Self::holds_data`] is true. A full queue drops
-    /// its oldest message.
-    pub(super) buffered: VecDeque<Arc<DataOut>>,
-    pub(super) buffered_bytes: usize,
-    /// Buffer for out-of-order data messages, present for a short time after a takeover.
-    pub(super) reorder_buffer: Option<ReorderBuffer>,
     /// Set after a takeover, until the client has sent its `SyncState`.
     pub(super) unsynced: Option<Unsynced>,
     /// Whether to send the ICE candidates of the next SDP answer as separate trickle messages.
@@ -118,7 +108,7 @@ impl Live {
             qualities: Qualities::default(),
             offers: Offers::new(&core.config.limits),
             fallback: Fallback::new(&core.config, &me.client),
-            channels: Channels::new(core.config.limits.data_queue_bytes_max),
+            channels: Channels::default(),
             data_tracks: DataTracks::of(&me),
             blob_reads: blobs::BlobReads::default(),
             activating: false,
@@ -142,9 +132,6 @@ impl Live {
             leave_reason: LeaveReason::SignalClose,
             disconnect_on_resume: None,
             speech_until: None,
-            buffered: VecDeque::new(),
-            buffered_bytes: 0,
-            reorder_buffer: None,
             unsynced: None,
             seen: room.version,
             epoch: me.epoch,
@@ -170,21 +157,6 @@ impl Live {
             Input::Media(event) => self
                 .handle_resource_event(core, now, &event)
                 .unwrap_or_else(|| self.handle_media(core, now, event)),
-            Input::EarlyData(message) => {
-                let last = self.channels.last_received(&message.from);
-                if !self.holds_data(core) && message.sequence == last.saturating_add(1) {
-                    self.handle_room_data(core, &message);
-                }
-                Flow::Stay
-            }
-            Input::Data(message) if self.holds_data(core) => {
-                self.hold(core, message);
-                Flow::Stay
-            }
-            Input::Data(message) => {
-                self.handle_room_data(core, &message);
-                Flow::Stay
-            }
             Input::Speakers(levels) => {
                 self.handle_speakers(core, levels);
                 Flow::Stay
@@ -216,7 +188,7 @@ impl Live {
             | Input::Drain
             | Input::LeaseExpired
             | Input::LeaseRenewed
-            | Input::ReplaysPending(_)
+            | Input::Announce(_)
             | Input::SignalClosed
             | Input::ForwarderLost
             | Input::Shutdown
@@ -319,7 +291,6 @@ impl Live {
             Event::ChannelOpen { target, channel } => {
                 self.handle_channel_open(core, target, channel);
             }
-            Event::Data { channel, payload } => self.handle_data(core, channel, &payload),
             Event::QualityWanted {
                 track,
                 role,
@@ -607,7 +578,7 @@ impl Live {
         }
     }
 
-    pub(super) fn deadline(&self, core: &Core) -> Option<Instant> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         [
             Some(self.refresh_at),
             self.resume_by,
@@ -625,9 +596,6 @@ impl Live {
             self.fallback.deadline(),
             self.introduced.deadline(),
             self.resource.as_ref().and_then(|one| one.stream_by),
-            self.reorder_buffer
-                .as_ref()
-                .map(|reorder_buffer| reorder_buffer.deadline(core)),
         ]
         .into_iter()
         .flatten()
@@ -654,13 +622,6 @@ impl Live {
         }
         if self.speech_until.take_if(|until| *until <= now).is_some() {
             self.send_own_speech(core, 0.0);
-        }
-        if self
-            .reorder_buffer
-            .as_ref()
-            .is_some_and(|reorder_buffer| reorder_buffer.deadline(core) <= now)
-        {
-            self.flush_reorder_buffer(core);
         }
         self.prompt_resume_if_due(core);
         self.check_path_if_due(core);

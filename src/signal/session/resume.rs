@@ -170,7 +170,7 @@ impl Live {
                 ice_servers: self.fallback.ice_servers(core),
                 client_configuration: Some(self.fallback.client_configuration()),
                 server_info: Some(convert::server_info(&core.config)),
-                last_message_seq: self.channels.last_sequence(),
+                last_message_seq: self.channels.last_sequence,
             }));
         }
         self.published.resend_changes(core);
@@ -185,7 +185,7 @@ impl Live {
             self.subscribe_to_all(core);
         }
         if reattaches.is_none() {
-            self.expect_sync_state(now);
+            self.expect_sync_state(core, now);
             core.media(media::Command::RestartIce);
         }
         if disconnect == Some(Disconnect::AfterMessages) {

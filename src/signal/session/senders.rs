@@ -16,59 +16,23 @@ use bytes::Bytes;
 use flotilla_model::encoding::digest;
 use flotilla_model::event::RoomEvent;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, UnixMillis, fnv1a};
-use flotilla_model::participant::{LeaveReason, Participant};
 use flotilla_model::room::Room;
 use livekit_protocol::ParticipantInfo;
 use livekit_protocol::participant_info::State;
 use prost::Message as _;
 
 use super::Departure;
-use crate::convert;
+use crate::convert::{departure, disconnected, introduction};
 use crate::data::DataOut;
 
 /// Number of senders that one client lists.
 pub(super) const INTRODUCED_MAX: usize = 200;
-/// Size above which an introduction omits the sender's metadata and attributes, in bytes.
-const INTRODUCTION_BYTES_MAX: usize = 4096;
 /// Number of senders that a node follows per room. Beyond it, the longest silent ones count as gone.
 const FOLLOWED_MAX: usize = 4096;
 /// How long a change waits, so that it follows the messages behind the sender's introduction.
 const CHANGE_DELAY: Duration = Duration::from_millis(300);
 /// How long this node's log may lack a logged sender.
 const LOG_LAG_MAX: Duration = Duration::from_secs(3);
-
-/// Returns what clients learn of a sender. A hidden one appears to have left.
-#[must_use]
-pub fn introduction(sender: &Participant, region: &str) -> ParticipantInfo {
-    if sender.permission.hidden {
-        return departure(sender, LeaveReason::Unknown);
-    }
-    let mut info = convert::participant_info(sender, region);
-    if info.encoded_len() > INTRODUCTION_BYTES_MAX {
-        info.metadata.clear();
-        info.attributes.clear();
-    }
-    info
-}
-
-/// Returns the update that removes a sender from a client's list.
-#[must_use]
-pub fn departure(sender: &Participant, reason: LeaveReason) -> ParticipantInfo {
-    ParticipantInfo {
-        disconnect_reason: reason as i32,
-        ..disconnected(&sender.sid, &sender.identity, sender.version)
-    }
-}
-
-fn disconnected(sid: &ParticipantSid, identity: &Identity, version: u32) -> ParticipantInfo {
-    ParticipantInfo {
-        sid: sid.to_string(),
-        identity: identity.to_string(),
-        state: State::Disconnected as i32,
-        version: version.saturating_add(1),
-        ..ParticipantInfo::default()
-    }
-}
 
 pub(super) fn key_of(identity: &str) -> u64 {
     fnv1a(identity.as_bytes())
@@ -263,6 +227,12 @@ impl Senders {
             let info = disconnected(&gone.sid, &gone.identity, u32::MAX);
             self.pending.insert(gone.sid.0, (now, info));
         }
+    }
+
+    /// Returns the identity of a followed sender.
+    #[must_use]
+    pub fn identity_of(&self, sid: &ParticipantSid) -> Option<&Identity> {
+        self.followed.get(&digest(sid)).map(|one| &one.identity)
     }
 
     /// Returns the last departures, which a resuming client may have missed.

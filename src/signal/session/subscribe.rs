@@ -39,6 +39,8 @@ pub(super) struct Subscribed {
     sent: BTreeMap<TrackSid, LastSent>,
     /// The tracks that were last reported to the client as forbidden by their publisher.
     forbidden: BTreeSet<TrackSid>,
+    /// The pending tracks for which the client has got an error.
+    refused: BTreeSet<TrackSid>,
     /// The client's requested settings per track, including tracks that it does not receive yet.
     track_settings: BTreeMap<TrackSid, TrackSettings>,
     /// Whether the client uses adaptive stream. Video then starts at the lowest layer until the
@@ -95,6 +97,7 @@ impl Subscribed {
         Self {
             sent: BTreeMap::new(),
             forbidden: BTreeSet::new(),
+            refused: BTreeSet::new(),
             track_settings: BTreeMap::new(),
             adaptive,
             changed: false,
@@ -129,7 +132,8 @@ impl Subscribed {
             Kind::Video => limits.video_subscriptions_max,
         };
         let of_kind = self.sent.values().filter(|sent| sent.kind == kind);
-        self.sent.len() >= limits.tracks_max || self.sent.len() >= max && of_kind.count() >= max
+        self.sent.len() >= limits.subscriptions_max
+            || self.sent.len() >= max && of_kind.count() >= max
     }
 
     /// Returns whether the state for a session snapshot changed since the last call.
@@ -279,7 +283,10 @@ impl Live {
                 (true, None) => self.subscribe(core, publisher, track),
                 (true, Some(_)) => self.adjust(core, track),
                 (false, Some(_)) => self.unsubscribe(core, &track.sid),
-                (false, None) => self.notify_if_forbidden(core, publisher, track),
+                (false, None) => {
+                    self.subscribed.refused.remove(&track.sid);
+                    self.notify_if_forbidden(core, publisher, track);
+                }
             }
         }
     }
@@ -342,8 +349,9 @@ impl Live {
                 self.subscribed.pending = Pending::Blocked;
                 self.subscribed.changed = true;
             }
-            return;
+            return self.report_limit(core, &track.sid);
         }
+        self.subscribed.refused.remove(&track.sid);
         self.subscribed.changed |= self.subscribed.pending != Pending::None;
         // Send the publisher's `ParticipantInfo` first, so that the client has the track's metadata
         // before its media arrives.
@@ -382,6 +390,21 @@ impl Live {
             stream,
             settings,
         });
+    }
+
+    /// Tells the client once that a track exceeds the fixed limit. As in LiveKit, a configured limit gives no error.
+    fn report_limit(&mut self, core: &mut Core, track: &TrackSid) {
+        let max = core.config.limits.subscriptions_max;
+        let Subscribed { sent, refused, .. } = &mut self.subscribed;
+        // A burst of further errors would overflow the connection's queue.
+        if sent.len() >= max
+            && core.connected
+            && refused.len() < max
+            && refused.insert(track.clone())
+        {
+            core.discards.limited_requests += 1;
+            send_error(core, track, SubscriptionError::SeUnknown);
+        }
     }
 
     /// Returns a time since which the client has certainly been allowed to see a video track. `None`
@@ -442,6 +465,7 @@ impl Live {
     pub(super) fn unsubscribe(&mut self, core: &mut Core, sid: &TrackSid) {
         self.end_speakers(core, |_, speaker| speaker.track == *sid);
         self.stream_states.forget(sid);
+        self.subscribed.refused.remove(sid);
         if let Some(ended) = self.subscribed.sent.remove(sid) {
             if self
                 .subscribed
@@ -474,6 +498,8 @@ impl Live {
         for sid in tracks {
             self.unsubscribe(core, &sid);
         }
+        let room = &self.room;
+        (self.subscribed.refused).retain(|sid| room.publishers.contains_key(sid));
     }
 
     /// Handles the client's request to subscribe or unsubscribe.

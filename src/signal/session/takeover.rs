@@ -6,6 +6,5 @@
 pub(super) mod adopt;
 pub(super) mod reattach;
 pub(super) mod rejoin;
-pub(super) mod reorder;
 pub(super) mod socketless;
 pub(super) mod sync;

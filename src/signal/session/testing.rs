@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use flotilla_model::State;
 use flotilla_model::command::{Command, LoggedCommand};
 use flotilla_model::event::Event;
@@ -19,7 +20,7 @@ use proto::signal_response::Message;
 use super::{Adopting, Claimed, Close, CommitError, Input, Joining, Output, Resuming, Session};
 use crate::config::SessionConfig;
 use crate::connect::{Connect, HttpError, JoinParameters};
-use crate::data::DataOut;
+use crate::data::{DataOut, Discards, Host, Incoming, Port, SenderContext};
 pub(crate) use crate::fixture::{WALL, claims, config, start};
 use crate::media;
 use crate::roster::{Recipients, Roster};
@@ -52,6 +53,40 @@ pub(crate) struct TestClient {
     pub(crate) replaced: Option<Epoch>,
     /// Whether the signal connection is open.
     pub(crate) connected: bool,
+    pub(crate) port: Port<()>,
+    pub(crate) host: TestHost,
+}
+
+/// Records what a port does. The session hears of every sender.
+#[derive(Debug, Default)]
+pub(crate) struct TestHost {
+    pub(crate) sent: Vec<(media::Channel, Bytes)>,
+    pub(crate) discards: Discards,
+    pub(crate) is_overrun: bool,
+    unannounced: Vec<Arc<DataOut>>,
+}
+
+impl Host<()> for TestHost {
+    fn may_be_unlisted(&self, _: &DataOut) -> bool {
+        true
+    }
+
+    fn announce(&mut self, message: &Arc<DataOut>) {
+        self.unannounced.push(Arc::clone(message));
+    }
+
+    fn send(&mut self, _: media::Target, incoming: Incoming<()>) {
+        self.sent
+            .push((incoming.message.channel, incoming.payload()));
+    }
+
+    fn overrun(&mut self) {
+        self.is_overrun = true;
+    }
+
+    fn discards(&mut self) -> &mut Discards {
+        &mut self.discards
+    }
 }
 
 impl TestClient {
@@ -187,6 +222,8 @@ impl World {
             claimed: None,
             replaced: None,
             connected: true,
+            port: Port::new(self.now),
+            host: TestHost::default(),
         });
         client_id
     }
@@ -312,6 +349,52 @@ impl World {
         self.input(client_id, Input::Media(event));
     }
 
+    /// Passes a client's packet to its port, and the resulting message to all other ports.
+    pub(crate) fn send_packet(&mut self, client_id: usize, channel: media::Channel, packet: Bytes) {
+        let client = &mut self.clients[client_id];
+        let room = self.state.rooms.get(client.session.room()).map(Arc::as_ref);
+        let Some(me) = room.and_then(|room| room.participants.with_sid(client.session.sid()))
+        else {
+            return;
+        };
+        let context = SenderContext {
+            me,
+            room,
+            is_logged: true,
+            numbers_all: true,
+            viewer_identity: &|_| None,
+        };
+        let message =
+            client
+                .port
+                .handle_packet(channel, packet, &context, &mut client.host.discards);
+        client.session.set_accepted(client.port.accepted());
+        if let Some(message) = message.map(Arc::new) {
+            self.data.push(Arc::clone(&message));
+            for other in 0..self.clients.len() {
+                self.offer_data(other, &message);
+            }
+            self.run();
+        }
+    }
+
+    /// Passes a message to a client's port, without running the sessions.
+    pub(crate) fn offer_data(&mut self, client_id: usize, message: &Arc<DataOut>) {
+        let client = &mut self.clients[client_id];
+        if message.is_for(client.session.identity()) {
+            let incoming = Incoming::new(Arc::clone(message), None);
+            client
+                .port
+                .reader
+                .handle_message(self.now, incoming, &mut client.host);
+        }
+    }
+
+    pub(crate) fn receive_data(&mut self, client_id: usize, message: &Arc<DataOut>) {
+        self.offer_data(client_id, message);
+        self.run();
+    }
+
     pub(crate) fn resume(&mut self, client_id: usize, parameters: JoinParameters) {
         let claims = claims(self.clients[client_id].session.identity().as_str());
         let resuming = Resuming { claims, parameters };
@@ -333,7 +416,8 @@ impl World {
             let due = self
                 .clients
                 .iter()
-                .filter_map(|client_id| client_id.session.deadline())
+                .flat_map(|one| [one.session.deadline(), one.port.reader.deadline()])
+                .flatten()
                 .chain(self.roster.deadline())
                 .filter(|deadline| *deadline <= end)
                 .min();
@@ -347,6 +431,8 @@ impl World {
                 }
             }
             for client_id in 0..self.clients.len() {
+                let TestClient { port, host, .. } = &mut self.clients[client_id];
+                port.reader.handle_timeout(self.now, host);
                 let deadline = self.clients[client_id].session.deadline();
                 if deadline.is_some_and(|deadline| deadline <= self.now) {
                     let now = self.now;
@@ -363,6 +449,10 @@ impl World {
         loop {
             let mut idle = true;
             for client_id in 0..self.clients.len() {
+                let client = &mut self.clients[client_id];
+                for message in client.host.unannounced.drain(..) {
+                    client.session.handle(self.now, Input::Announce(message));
+                }
                 while let Some(output) = self.clients[client_id].session.poll() {
                     idle = false;
                     self.perform(client_id, output);
@@ -396,13 +486,10 @@ impl World {
                 client.session.handle(self.now, Input::Read(result));
             }
             Output::Media(command) => client.media.push(command),
-            Output::Data(message) => {
-                self.data.push(Arc::clone(&message));
-                let now = self.now;
-                for client in &mut self.clients {
-                    let message = Arc::clone(&message);
-                    client.session.handle(now, Input::Data(message));
-                }
+            Output::Data(command) => {
+                client
+                    .port
+                    .handle_command(self.now, command, &mut client.host)
             }
             Output::Claim { epoch, replaced } => {
                 (client.claimed, client.replaced) = (Some(epoch), replaced)

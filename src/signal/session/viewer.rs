@@ -20,13 +20,12 @@ use prost::Message as _;
 
 use super::core::{Core, Flow};
 use super::live::Live;
-use super::senders::{self, Changes, INTRODUCED_MAX, key_of};
+use super::senders::{Changes, INTRODUCED_MAX, key_of};
 use super::update::send_updates;
 use super::{Adopting, Departure, Phase, Session, join, leave};
 use crate::connect::Connect;
 
-use crate::data::DataOut;
-use crate::media::Channel;
+use crate::data::{Command, DataOut, Listing};
 use crate::token::ViewerClaim;
 
 /// Maximum number of departures per second for a client whose list of senders is unknown.
@@ -35,7 +34,7 @@ const UNLISTED_DEPARTURES_MAX: usize = 64;
 /// How long a new sender's messages wait behind its introduction. The two take different
 /// connections, and no SDK acknowledges a participant update.
 const INTRODUCTION_DELAY: Duration = Duration::from_millis(200);
-/// Number of waiting messages above which the oldest is sent early.
+/// Number of waiting senders above which the oldest is sent early.
 const DELAYED_MAX: usize = 256;
 
 /// A change that a viewer's node has made to the viewer.
@@ -76,6 +75,7 @@ pub fn viewer_of_token(
 impl Session {
     /// Continues the session of a viewer that another node served. `adopting.participant` is its
     /// record on this node. The client keeps its peer connections and repeats the DTLS handshake.
+    /// `last_sequence` is the last of its reliable messages that this node has had.
     #[must_use]
     pub fn resume_viewer(
         now: Instant,
@@ -83,6 +83,7 @@ impl Session {
         room: Arc<Room>,
         viewers: u32,
         departures: Vec<Departure>,
+        last_sequence: u32,
     ) -> Self {
         let mut core = adopting.core(now);
         core.kind = core.kind.in_audience();
@@ -91,6 +92,8 @@ impl Session {
         core.departures = Some(departures);
         live.introduced.is_incomplete = true;
         live.unsynced = Some(Default::default());
+        live.channels.last_sequence = last_sequence;
+        live.start_data(&mut core, true);
         live.update_claims(&mut core);
         let flow = live.resume(&mut core, now, adopting.resuming);
         let mut session = Self {
@@ -107,18 +110,10 @@ impl Session {
 pub(super) struct Introduced {
     /// The hash of each sender's identity and its `ParticipantInfo`, the most recent sender last.
     senders: VecDeque<(u64, Bytes)>,
-    delayed: VecDeque<Delayed>,
+    /// The first message of each new sender, and when it may follow its introduction.
+    delayed: VecDeque<(Instant, Arc<DataOut>)>,
     /// Whether a previous home may have introduced further senders.
     pub(super) is_incomplete: bool,
-}
-
-/// A data message that waits behind its sender's introduction.
-#[derive(Debug)]
-struct Delayed {
-    due: Instant,
-    sender: u64,
-    channel: Channel,
-    payload: Bytes,
 }
 
 impl Introduced {
@@ -128,7 +123,7 @@ impl Introduced {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.delayed.front().map(|message| message.due)
+        self.delayed.front().map(|(due, _)| *due)
     }
 }
 
@@ -185,18 +180,6 @@ impl Live {
         self.subscribe_to(core, publisher);
     }
 
-    /// Returns the `ParticipantInfo` that accompanies this client's data messages. It is empty if
-    /// all recipients know the sender anyway.
-    pub(super) fn introduction(&self, core: &Core) -> Bytes {
-        let has_audience = !core.kind.is_logged() || !self.room.audience_nodes().is_empty();
-        if !has_audience || self.me.is_on_stage() || self.me.permission.hidden {
-            return Bytes::new();
-        }
-        senders::introduction(&self.me, &core.config.region)
-            .encode_to_vec()
-            .into()
-    }
-
     /// Passes on the changes and departures of the senders that the client lists.
     pub(super) fn handle_senders(&mut self, core: &mut Core, changes: &Changes) {
         let mut senders = std::mem::take(&mut self.introduced.senders);
@@ -238,52 +221,40 @@ impl Live {
         unlisted.map(|info| info.encode_to_vec().into()).collect()
     }
 
-    /// Sends a message whose sender the client does not see as a member of the room, after that
-    /// sender's introduction.
-    pub(super) fn send_with_introduction(&mut self, core: &mut Core, message: &DataOut) {
-        let sender = key_of(message.from_identity.as_str());
-        let earlier = self
-            .introduced
-            .delayed
-            .iter()
-            .rfind(|one| one.sender == sender);
-        let earlier = earlier.map(|one| one.due);
-        let is_new = self.introduce(core, sender, message);
-        let channel = message.channel;
-        let payload = message.payload.clone();
-        match is_new.then(|| core.now + INTRODUCTION_DELAY).or(earlier) {
-            Some(due) => {
-                let delayed = Delayed {
-                    due,
-                    sender,
-                    channel,
-                    payload,
-                };
-                self.introduced.delayed.push_back(delayed);
-                self.send_delayed(core);
-            }
-            None => self.send_data(core, channel, payload),
+    /// Introduces a sender that the client does not see as a member of the room.
+    pub(super) fn introduce(&mut self, core: &mut Core, message: Arc<DataOut>) {
+        if self.list_sender(core, &message) {
+            let due = core.now + INTRODUCTION_DELAY;
+            self.introduced.delayed.push_back((due, message));
+            self.send_delayed(core);
+        } else {
+            core.data(Command::Announced(message, Listing::Introduced));
         }
     }
 
-    /// Sends the messages that have waited long enough behind an introduction.
+    /// Lets the messages leave that have waited long enough behind an introduction.
     pub(super) fn send_delayed(&mut self, core: &mut Core) {
         loop {
             let delayed = &mut self.introduced.delayed;
             let is_full = delayed.len() > DELAYED_MAX;
-            let Some(message) = delayed.pop_front_if(|one| is_full || one.due <= core.now) else {
+            let Some((_, message)) = delayed.pop_front_if(|(due, _)| is_full || *due <= core.now)
+            else {
                 return;
             };
-            self.send_data(core, message.channel, message.payload);
+            // Many later senders may have displaced this one meanwhile.
+            let listing = if self.introduced.has(&message.from_identity) {
+                Listing::Introduced
+            } else {
+                Listing::Unlisted
+            };
+            core.data(Command::Announced(message, listing));
         }
     }
 
     /// Announces the sender of `message`, and returns whether the client did not list it. Reports
     /// the sender that has been silent longest as disconnected, if the list is full.
-    fn introduce(&mut self, core: &mut Core, key: u64, message: &DataOut) -> bool {
-        if message.sender.is_empty() || !core.connected {
-            return false;
-        }
+    fn list_sender(&mut self, core: &mut Core, message: &DataOut) -> bool {
+        let key = key_of(message.from_identity.as_str());
         let all = &mut self.introduced.senders;
         let known = all.iter().rposition(|(other, _)| *other == key);
         let known = known.and_then(|at| all.remove(at));
@@ -297,6 +268,9 @@ impl Live {
         let oldest = (all.len() > INTRODUCED_MAX).then(|| all.pop_front());
         let oldest = oldest.flatten().map(|(_, info)| info);
         let oldest = oldest.and_then(|info| proto::ParticipantInfo::decode(info).ok());
+        if let Some(info) = &oldest {
+            core.data(Command::Forget(info.sid.as_str().into()));
+        }
         let departure = oldest
             .filter(|info| self.listed(core, &info.identity.as_str().into()).is_none())
             .map(|mut info| {

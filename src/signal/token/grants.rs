@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use flotilla_model::track::Source;
 use flotilla_model::webhook::{Receiver, Webhook};
 use livekit_protocol::RoomConfiguration;
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::json;
@@ -134,6 +135,17 @@ impl RoomConfigClaim {
     pub fn parsed(&self) -> &RoomConfiguration {
         &self.parsed
     }
+
+    /// Returns the dotted path of a field that [`Self::parsed`] has ignored, if there is one.
+    #[must_use]
+    pub fn unknown_field(&self) -> Option<String> {
+        let mut raw = self.raw.clone();
+        raw.as_object_mut()?.remove("webhooks");
+        json::unknown_field(
+            &mut raw,
+            &<RoomConfiguration as json::Described>::descriptor(),
+        )
+    }
 }
 
 impl std::fmt::Debug for RoomConfigClaim {
@@ -260,13 +272,26 @@ impl TryFrom<WebhookConfig> for Webhook {
     type Error = &'static str;
 
     fn try_from(config: WebhookConfig) -> Result<Self, Self::Error> {
-        let url = config.url.parse::<http::Uri>();
-        if !url.is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
-            return Err("a webhook needs a URL that begins with http:// or https://");
+        // Go's client encodes these too, and so does a browser.
+        const ENCODED: &AsciiSet = &AsciiSet::EMPTY
+            .add(b' ')
+            .add(b'"')
+            .add(b'<')
+            .add(b'>')
+            .add(b'`');
+        let url = utf8_percent_encode(&config.url, ENCODED).to_string();
+        match url.parse::<http::Uri>() {
+            Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => {}
+            Err(_) if url.starts_with("http") => {
+                return Err(
+                    "a webhook's URL is malformed: write its host in ASCII, and no line break",
+                );
+            }
+            _ => return Err("a webhook needs a URL that begins with http:// or https://"),
         }
         Ok(Self {
             receiver: Receiver {
-                url: config.url,
+                url,
                 api_key: config.signing_key,
             },
             include: config.filter_params.include_events,

@@ -161,6 +161,7 @@ impl World {
                 channel: *draw.pick(&[Channel::Reliable, Channel::Lossy, Channel::DataTrack]),
                 payload: draw.bytes().to_vec().into(),
                 share: None,
+                tracking: None,
             },
             16 => match draw.byte() % 4 {
                 0 => Command::RemoveLink { node: NodeId(2) },

@@ -12,7 +12,7 @@ use flotilla_model::command::{Command, Join, LoggedCommand};
 use flotilla_model::id::{BootId, NodeId, ParticipantSid, RequestId, RoomName, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_model::{State, fixture};
-use flotilla_node::hub::rooms::Rooms;
+use flotilla_node::hub::Rooms;
 use flotilla_node::inbox::{Inbox, InboxReceiver};
 use flotilla_node::mesh::proto::{
     Data, EnrollRequest, Frame, IndirectPingRequest, LinkReply, LinkRequest, PingReply,
@@ -151,7 +151,8 @@ impl LocalNode {
         let sid = sid(name);
         if home == 1 && !self.rooms.has_session(&room, &sid) {
             let (inbox, receiver) = Inbox::new();
-            self.rooms.register(&room, &sid, &name.into(), &inbox);
+            self.rooms
+                .register(self.now, &room, &sid, &name.into(), &inbox);
             self.receivers.push(receiver);
         }
         self.apply(Command::Join(Box::new(Join {
@@ -202,7 +203,7 @@ impl LocalNode {
                     revoke_before: None,
                     epoch: None,
                 });
-                self.rooms.unregister(&"r".into(), &sid(name));
+                self.rooms.unregister(self.now, &"r".into(), &sid(name));
             }
             8 => self
                 .rooms
@@ -241,6 +242,9 @@ impl LocalNode {
             sender: draw.bytes().to_vec().into(),
             age_ms: draw.u32(),
             log_time: u64::from(draw.u32()),
+            counter: draw.text(),
+            counter_time: u64::from(draw.u32()),
+            is_anonymous: draw.flag(),
         }
     }
 
@@ -262,6 +266,7 @@ impl LocalNode {
                 })
                 .collect(),
             request_id: u64::from(draw.byte()),
+            viewer_lag_ms: draw.flag().then(|| draw.u32()),
         }
     }
 

@@ -104,6 +104,7 @@ pub(crate) fn any(draw: &mut Draw<'_>, tracks: &[String], identities: &[&str]) -
         }),
         7 => Request::Subscription(subscription(draw, tracks)),
         8 => Request::TrackSetting(proto::UpdateTrackSettings {
+            fec: None,
             track_sids: vec![track(draw, tracks)],
             disabled: draw.flag(),
             quality: i32::from(draw.byte() % 6),

@@ -18,7 +18,7 @@ use flotilla_model::participant::LeaveReason;
 use flotilla_model::track::{Layer, Quality, TrackCodec};
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, JoinParameters, Reconnect};
-use flotilla_signal::data::DataOut;
+use flotilla_signal::data::{DataOut, Discards, Host, Incoming, Port, SenderContext};
 use flotilla_signal::media;
 use flotilla_signal::proto;
 use flotilla_signal::proto::signal_request::Message as Request;
@@ -41,6 +41,32 @@ struct Slot {
     session: Session,
     proposed: Option<RequestId>,
     closed: bool,
+    port: Port<()>,
+    host: Asked,
+}
+
+/// The senders that a port has asked its session to announce.
+#[derive(Default)]
+struct Asked(Vec<Arc<DataOut>>, Discards);
+
+impl Host<()> for Asked {
+    fn may_be_unlisted(&self, _: &DataOut) -> bool {
+        true
+    }
+
+    fn announce(&mut self, message: &Arc<DataOut>) {
+        self.0.push(Arc::clone(message));
+    }
+
+    fn send(&mut self, _: media::Target, incoming: Incoming<()>) {
+        drop(incoming.payload());
+    }
+
+    fn overrun(&mut self) {}
+
+    fn discards(&mut self) -> &mut Discards {
+        &mut self.1
+    }
 }
 
 struct World {
@@ -142,6 +168,8 @@ impl World {
             session,
             proposed: None,
             closed: false,
+            port: Port::new(self.now),
+            host: Asked::default(),
         });
     }
 
@@ -230,10 +258,7 @@ impl World {
             8 => media::Event::TrackEnded { track },
             9 => media::Event::SubscriptionStarted { track },
             10 => media::Event::ChannelOpen { target, channel },
-            11 => media::Event::Data {
-                channel,
-                payload: draw.bytes().to_vec().into(),
-            },
+            11 => return self.packet(index, channel, draw.bytes()),
             _ => media::Event::QualityWanted {
                 track,
                 role: *draw.pick(&flotilla_model::track::CodecRole::ALL),
@@ -372,13 +397,49 @@ impl World {
             from: "PA_other".into(),
             from_identity: Identity::from(*draw.pick(&IDENTITIES)),
             sender: Default::default(),
+            counter: None,
+            is_anonymous: false,
             channel: *draw.pick(&[media::Channel::Reliable, media::Channel::Lossy]),
             destinations: Vec::new(),
             sequence: u32::from(draw.byte()),
             content: u32::from(draw.byte()),
             payload: draw.bytes().to_vec().into(),
         };
-        self.input(index, Input::Data(Arc::new(data)));
+        self.receive(index, &Arc::new(data));
+    }
+
+    fn packet(&mut self, index: usize, channel: media::Channel, packet: &[u8]) {
+        let slot = &mut self.slots[index];
+        let Some(me) = slot.port.start().map(|start| Arc::clone(&start.me)) else {
+            return;
+        };
+        let context = SenderContext {
+            me: &me,
+            room: self.state.rooms.get(slot.session.room()).map(Arc::as_ref),
+            is_logged: true,
+            numbers_all: true,
+            viewer_identity: &|_| None,
+        };
+        let packet = packet.to_vec().into();
+        if let Some(message) = slot
+            .port
+            .handle_packet(channel, packet, &context, &mut slot.host.1)
+            .map(Arc::new)
+        {
+            (0..self.slots.len()).for_each(|other| self.receive(other, &message));
+        }
+    }
+
+    fn receive(&mut self, index: usize, message: &Arc<DataOut>) {
+        let Slot { port, host, .. } = &mut self.slots[index];
+        port.reader.handle_timeout(self.now, host);
+        port.reader
+            .handle_message(self.now, Incoming::new(Arc::clone(message), None), host);
+        for message in std::mem::take(&mut host.0) {
+            if !self.slots[index].closed {
+                self.input(index, Input::Announce(message));
+            }
+        }
     }
 
     fn rare(&mut self, draw: &mut Draw<'_>) {
@@ -493,11 +554,7 @@ impl World {
                 assert_eq!(before, None, "one proposal at a time");
                 self.proposals.push_back((Some(index), request, command));
             }
-            Output::Data(data) => {
-                for other in 0..self.slots.len() {
-                    self.input(other, Input::Data(Arc::clone(&data)));
-                }
-            }
+            Output::Data(command) => slot.port.handle_command(self.now, command, &mut slot.host),
             Output::Read => {
                 let state = self.state.clone();
                 self.input(index, Input::Read(Ok(&state)));

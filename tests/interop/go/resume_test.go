@@ -1,12 +1,15 @@
 package interop
 
 import (
+	"fmt"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
 	lksdk "github.com/livekit/server-sdk-go/v2"
 )
@@ -88,8 +91,24 @@ func resumes(t *testing.T, alice, bob *participant, lose func()) {
 	exchange(t, bob, alice, "bob", "before")
 	sid := alice.LocalParticipant.SID()
 
+	// This SDK drops no repeated message, so the new home must know exactly which ones have arrived.
+	var sent []string
+	send := func() {
+		sent = append(sent, fmt.Sprintf("during %d", len(sent)))
+		sendData(t, bob, sent[len(sent)-1], true)
+	}
+	for range 100 {
+		send()
+		time.Sleep(5 * time.Millisecond)
+	}
+	// A message can repeat if its node dies while sending it (docs/failures.md). Alice's answer leaves that node
+	// after its last report to the standbys.
+	until(t, "alice has the first messages", func() bool { return len(alice.messages("bob", "during")) >= len(sent) })
+	sendData(t, alice, "answer", true)
+	until(t, "bob has the answer", func() bool { return len(bob.messages("alice", "answer")) > 0 })
 	lose()
 	until(t, "alice has resumed", func() bool {
+		send()
 		alice.mu.Lock()
 		defer alice.mu.Unlock()
 		return alice.resumed > 0
@@ -98,6 +117,9 @@ func resumes(t *testing.T, alice, bob *participant, lose func()) {
 	alice.receives(t, "after", answer)
 	exchange(t, alice, bob, "alice", "after")
 	exchange(t, bob, alice, "bob", "after")
+	if messages := alice.messages("bob", "during"); !slices.Equal(messages, sent) {
+		t.Errorf("%d messages were sent during the resume, and these arrived: %q", len(sent), messages)
+	}
 
 	alice.mu.Lock()
 	defer alice.mu.Unlock()

@@ -38,7 +38,7 @@ public class Sockets {
     return new Request.Builder().url(url).build();
   }
 
-  /** Like the SDK, this listener ignores onClosing, and requests /rtc/validate before it reports a failure. */
+  /** Like the SDK, this listener ignores onClosing, and requests the path's /validate before it reports a failure. */
   private static class Listener extends WebSocketListener {
     private final String id;
     private final String url;
@@ -61,7 +61,7 @@ public class Sockets {
     @Override
     public void onFailure(WebSocket socket, Throwable cause, Response response) {
       try {
-        HTTP.newCall(request(url.replace("/rtc?", "/rtc/validate?"))).execute().close();
+        HTTP.newCall(request(url.replace("?", "/validate?"))).execute().close();
       } catch (IOException ignored) {
         // Only the duration of the request matters.
       }

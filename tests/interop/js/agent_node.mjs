@@ -130,8 +130,10 @@ async function join({ url, token, hears, pause }) {
   room.on(RoomEvent.TrackPublished, choose);
   room.on(RoomEvent.Reconnected, chooseAll);
   room.on(RoomEvent.DataReceived, (payload, participant, _kind, topic) => {
-    if (topic === 'count' && participant) {
-      reporter.data(participant.identity, Number(new TextDecoder().decode(payload)));
+    // A sender that the SDK cannot name puts its name into the topic.
+    const [kind, sender = participant?.identity] = (topic ?? '').split(':');
+    if (kind === 'count' && sender) {
+      reporter.data(sender, Number(new TextDecoder().decode(payload)));
     }
   });
   try {

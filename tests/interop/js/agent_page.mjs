@@ -140,6 +140,8 @@ async function join({ url, token, hears, pause }) {
     });
   }
   room.on(RoomEvent.TrackSubscribed, (track, _publication, participant) => {
+    // The light clients of tests/scale send no tones, and analysing a hundred streams saturates the machine.
+    if (participant.identity.startsWith('light-')) return;
     // Attach the track, because Chromium decodes remote audio only while a media element plays it.
     if (track.kind === Track.Kind.Audio) track.attach();
     if (elements) {
@@ -163,8 +165,10 @@ async function join({ url, token, hears, pause }) {
   };
   room.on(RoomEvent.TrackPublished, choose);
   room.on(RoomEvent.DataReceived, (payload, participant, _kind, topic) => {
-    if (topic === 'count' && participant) {
-      reporter.data(participant.identity, Number(new TextDecoder().decode(payload)));
+    // A sender that the SDK cannot name puts its name into the topic.
+    const [kind, sender = participant?.identity] = (topic ?? '').split(':');
+    if (kind === 'count' && sender) {
+      reporter.data(sender, Number(new TextDecoder().decode(payload)));
     }
   });
   try {

@@ -77,6 +77,21 @@ test('a late player starts from the cached key frame, and closes with its room',
   await until(page, () => window.peers[0].connectionState === 'closed', null, 4, 'the connection closes');
 });
 
+test('a late viewer with adaptive stream continues from the cache after its first pause', { timeout: 90_000 }, async (context) => {
+  const { room, enter } = newRoom(context);
+  await startEncoder(context, room);
+  await setTimeout(3000);
+  const page = await enter(nodes[1], 'viewer', { adaptive: true });
+  const read = () =>
+    page.evaluate(async () => {
+      const [track] = [...window.call.room.remoteParticipants.values()].flatMap((one) => [...one.videoTrackPublications.values()].map((publication) => publication.track));
+      if (track?.attachedElements.length === 0) document.body.append(track.attach());
+      return (await track?.getReceiverStats())?.framesDecoded;
+    });
+  // The next key frame is over 30 s away.
+  await eventually('the viewer catches up', read, (frames) => frames > 125, 15);
+});
+
 /** Runs in a page. Plays with one session, and sends its token only with the offer, as MediaMTX's player does. */
 async function playOnce({ url, jwt }) {
   const video = document.body.appendChild(Object.assign(document.createElement('video'), { autoplay: true }));

@@ -141,6 +141,21 @@ class Agent:
         ]
         self.event("joined", sid=local.sid)
 
+    async def join_unlisted(self, url, token, pause, topic):
+        """Joins without media, as a hidden participant or a viewer. Sends messages only if they have a `topic`."""
+        room = self.room = rtc.Room()
+        for name in EVENTS:
+            room.on(name, lambda *args, name=name: self.seen(name, args))
+        room.on("data_received", self.received)
+        try:
+            await room.connect(url, token, rtc.RoomOptions(auto_subscribe=False))
+        except Exception as failure:
+            self.event("join_failed", text=repr(failure))
+            return
+        if topic:
+            self.tasks.append(asyncio.create_task(self.number_messages(room, pause / 1000, topic)))
+        self.event("joined", sid=room.local_participant.sid)
+
     async def leave(self):
         tasks, self.tasks = self.tasks, []
         for task in tasks:
@@ -188,12 +203,12 @@ class Agent:
             count += 1
             await asyncio.sleep(max(0.0, begun + count / FPS - time.monotonic()))
 
-    async def number_messages(self, room, pause):
+    async def number_messages(self, room, pause, topic="count"):
         while True:
             number, self.count = self.count, self.count + 1
             at = now_ms()
             try:
-                await room.local_participant.publish_data(str(number), reliable=True, topic="count")
+                await room.local_participant.publish_data(str(number), reliable=True, topic=topic)
                 self.sent[0].append(number)
                 self.sent[1].append(round(at, 1))
             except Exception:
@@ -201,6 +216,9 @@ class Agent:
             await asyncio.sleep(pause)
 
     def subscribed(self, track, _publication, participant):
+        # The light clients of tests/scale send no tones, and analysing a hundred streams saturates the machine.
+        if participant.identity.startswith("light-"):
+            return
         follow = self.listen if track.kind == rtc.TrackKind.KIND_AUDIO else self.watch
         # Cancel the task that reads the replaced track. The SDK leaves the old stream open, and reading it costs
         # CPU time.
@@ -235,8 +253,10 @@ class Agent:
             await stream.aclose()
 
     def received(self, packet):
-        if packet.topic == "count" and packet.participant:
-            numbers, times = self.data.setdefault(packet.participant.identity, ([], []))
+        # A sender that the SDK cannot name puts its name into the topic.
+        topic, _, name = packet.topic.partition(":")
+        if topic == "count" and (name or packet.participant):
+            numbers, times = self.data.setdefault(name or packet.participant.identity, ([], []))
             numbers.append(int(packet.data))
             times.append(round(now_ms(), 1))
 
@@ -285,6 +305,8 @@ async def main():
         command = json.loads(line)
         if command["do"] == "join":
             await agent.join(command["url"], command["token"], command["hears"], command["pause"], command.get("camera", True))
+        elif command["do"] == "join_unlisted":
+            await agent.join_unlisted(command["url"], command["token"], command["pause"], command["topic"])
         elif command["do"] == "simulate":
             name = "SIMULATE_" + command["scenario"].upper().replace("-", "_")
             await agent.room.simulate_scenario(rtc.SimulateScenarioKind.Value(name))

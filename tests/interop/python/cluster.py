@@ -15,29 +15,18 @@ import urllib.error
 import urllib.request
 
 import aiohttp
-from media import KEY, SECRET
+from launcher import CLUSTER_SECRET, ROOT, UNLIMITED, binary, enrol, node_config, spawn
 
-ROOT = pathlib.Path(__file__).resolve().parents[3]
-CLUSTER_SECRET = "interop cluster secret, long enough"
 ADMIN_TOKEN = "interop admin token"
 RELOADED = "reloaded the API keys"
 # These settings keep a busy machine from causing false failure detection or refused joins.
-LOAD_TOLERANT = {"cluster": {"failure_detection": "2s"}, "limit": {"shard_load_percent": 0, "commit_delay": "0s"}}
+LOAD_TOLERANT = {"cluster": {"failure_detection": "2s"}} | UNLIMITED
 
 
 def freeze(process):
     """Suspends a child process, and waits for that. On a busy machine its threads run on for milliseconds after SIGSTOP."""
     process.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-
-
-def binary():
-    """Returns the path of the binary under test: FLOTILLA_BIN, or the development build."""
-    chosen = os.environ.get("FLOTILLA_BIN")
-    if chosen:
-        return chosen
-    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
-    return str(target / "debug" / "flotilla")
 
 
 def port_range():
@@ -119,31 +108,20 @@ class Node:
         return f"127.0.0.1:{self.admin_port}"
 
     def write_config(self, seeds, settings):
-        config = {
+        own = {
             "port": self.port,
             "bind_addresses": ["127.0.0.1"],
-            "keys": {KEY: SECRET},
             "region": self.region,
-            **settings,
-            "cluster": {
-                **self.base_settings.get("cluster", {}),
-                "name": "interop",
-                "node_id": self.number,
-                "data_dir": str(self.folder / "data"),
-                "bind": self.cluster_address,
-                "advertise": self.cluster_address,
-                "secret": CLUSTER_SECRET,
-                "seeds": seeds,
-                **settings.get("cluster", {}),
-            },
-            "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN, **settings.get("admin", {})},
-            "limit": {**self.base_settings.get("limit", {}), **settings.get("limit", {})},
-            "rtc": {"udp_port": self.udp_port, "shards": self.shards, "node_ip": "127.0.0.1", **settings.get("rtc", {})},
+            "cluster": {"name": "interop", "bind": self.cluster_address, "advertise": self.cluster_address, "seeds": seeds},
+            "admin": {"bind": self.admin_address, "token": ADMIN_TOKEN},
+            "limit": {},
+            "rtc": {"udp_port": self.udp_port, "shards": self.shards, "node_ip": "127.0.0.1"},
         }
         if "worker_bus" in settings:
-            config["worker_bus"] = {"bind": self.bus_address, **settings["worker_bus"]}
+            own["worker_bus"] = {"bind": self.bus_address}
         if "turn" in settings:
-            config["turn"] = {"udp_port": free_port(socket.SOCK_DGRAM), **settings["turn"]}
+            own["turn"] = {"udp_port": free_port(socket.SOCK_DGRAM)}
+        config = node_config(self.number, self.folder / "data", self.base_settings, own, settings)
         if self.metrics_port:
             config["prometheus"] = {"port": self.metrics_port}
         # Write the YAML configuration as JSON, which is a subset of YAML.
@@ -153,13 +131,7 @@ class Node:
         self.killed = False
         environment = dict(os.environ, RUST_BACKTRACE="1")
         environment.setdefault("RUST_LOG", "info")
-        with self.log.open("a") as log:
-            self.process = subprocess.Popen(
-                [binary(), command, "--config", str(self.config)],
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=environment,
-            )
+        self.process = spawn(self.config, self.log, command=command, env=environment)
 
     def change_config(self, **settings):
         """Replaces top-level keys of the configuration file."""
@@ -259,13 +231,11 @@ class Cluster:
         first = self.node(1)
         for node in self.nodes:
             node.write_config([first.cluster_address] if node is not first else [], self.settings)
-        self.cli("cluster", "init", "--config", str(first.config))
+        enrol(first.config)
         first.start()
         self.wait(first.healthy, 20, "node 1 is healthy")
         for node in self.nodes[1:]:
-            self.cli(
-                "cluster", "join", "--config", str(node.config), "--peer", first.cluster_address
-            )
+            enrol(node.config, first.cluster_address)
             node.start()
         for node in self.nodes:
             self.wait(node.healthy, 20, f"node {node.number} is healthy")

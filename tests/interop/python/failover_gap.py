@@ -26,10 +26,11 @@ import urllib.request
 
 from agent import now_ms
 from backend import signed
-from cluster import CLUSTER_SECRET, Cluster, binary, placement_weight
+from cluster import Cluster, placement_weight
 from driver import PYTHON, Agent, wait_for_media
 from join_latency import SDKS, SERVERS, delayed_link
-from media import KEY, SECRET, token
+from launcher import KEY, SECRET, binary, node_config
+from media import token
 
 NODES = {number: f"198.18.1.{number}" for number in (1, 2, 3)}
 PRODUCTS = ("flotilla", "livekit")
@@ -101,8 +102,8 @@ class Site:
         if self.product == "livekit":
             return config | {"redis": {"address": f"{SERVERS}:6379"}}
         seeds = [f"{address}:7890" for address in NODES.values()]
-        cluster = {"node_id": number, "data_dir": f"n{number}", "secret": CLUSTER_SECRET, "bind": seeds[number - 1]}
-        return config | {"cluster": cluster | {"seeds": seeds, "bootstrap_expect": len(seeds)}}
+        cluster = {"bind": seeds[number - 1], "seeds": seeds, "bootstrap_expect": len(seeds)}
+        return node_config(number, f"n{number}", config, {"cluster": cluster})
 
     def admin(self, *arguments):
         return json.loads(self.networks.run("n1", binary(), "admin", "--json", *arguments))

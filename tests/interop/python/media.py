@@ -9,10 +9,10 @@ import contextlib
 import time
 
 import numpy
+from launcher import KEY, SECRET
 from livekit import api, rtc
 from livekit.rtc import _ffi_client as ffi_client
 
-KEY, SECRET = "devkey", "secret"
 SAMPLE_RATE = 48_000
 COUNTER_BITS = 16
 SPEECH_HERTZ, SPEECH_HERTZ_PER_SECOND = 400, 500

@@ -14,8 +14,8 @@ import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import CLUSTER_SECRET, ROOT, Cluster, binary
-from media import KEY, SECRET
+from cluster import Cluster
+from launcher import ROOT, binary, enrol, node_config, spawn
 
 NODES = (1, 2)
 METRICS_PORT = 6789
@@ -91,7 +91,6 @@ class Networks:
     def start_node(self, node):
         name, config = f"node{node}", self.folder / f"node{node}.yaml"
         settings = {
-            "keys": {KEY: SECRET},
             # Only development mode accepts the short test secret on public addresses.
             "development": True,
             "logging": {"level": "info"},
@@ -112,21 +111,15 @@ class Networks:
             },
             "room": {} if self.colocate else {"colocate_up_to": 0},
             "cluster": {
-                "node_id": node,
-                "data_dir": str(self.folder / name),
-                "secret": CLUSTER_SECRET,
                 "advertise": f"[2001:db8:1::{node}]:7890",
                 "relay_ip": f"2001:db8:1::{node}",
                 "failure_detection": "5s",
             },
         }
-        config.write_text(json.dumps(settings))
-        enter = ["init"] if node == 1 else ["join", "--peer", "[2001:db8:1::1]:7890"]
-        self.run(name, binary(), "cluster", *enter, "--config", config)
+        config.write_text(json.dumps(node_config(node, self.folder / name, settings)))
+        enrol(config, None if node == 1 else "[2001:db8:1::1]:7890", self.within(name))
         log = config.with_suffix(".log")
-        with log.open("w") as out:
-            command = [*self.within(name), binary(), "start", "--config", config]
-            self.processes.append(subprocess.Popen(command, stdout=out, stderr=out))
+        self.processes.append(spawn(config, log, self.within(name)))
         Cluster.wait(lambda: "node is up" in log.read_text(), 30, f"{name} is up")
 
     @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """A call between an agent and callers on several SDKs, for test_phones.py. It measures the pauses of every stream.
 
 A caller's name is its SDK: android, swift, flutter, rn, js, python or go. A final + makes another node forward its signalling.
+The first three have one peer connection, and android2, swift2 and flutter2 have two.
 `rn` is the JavaScript SDK, which its balancer reports as React Native on iOS.
 
 The parties run in phone_party.py, ../js/phones.mjs and ../go/caller:
@@ -143,10 +144,9 @@ class Party:
                 yield f"{stream} is still paused"
         for stream in ("data_down", "data_up"):
             lost, repeated = self.lost_and_repeated(start, stream)
-            # Flutter drops what it sends during a resume, and the Go SDK does not drop repeated messages.
-            lost_max = 2 * faults if (self.sdk, stream) == ("flutter", "data_up") else 0
+            # The Go SDK does not drop repeated messages.
             repeated_max = 3 * faults if self.sdk == "go" else 0
-            if lost > lost_max or repeated > repeated_max:
+            if lost or repeated > repeated_max:
                 yield f"{stream} lost {lost} and repeated {repeated} messages"
 
     def table_row(self, start):
@@ -271,7 +271,7 @@ class Call:
         assert set(homes.values()) == {HOME}, f"set-up: the call has moved: {homes}"
 
     async def resume_callers(self):
-        """Makes each caller resume, after which Swift and Flutter send no pings."""
+        """Makes each caller resume, after which Swift sends no pings."""
         start = time.time()
         for caller in self.callers:
             caller.balancer.close_connections()

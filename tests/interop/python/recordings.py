@@ -78,10 +78,10 @@ class S3:
         return api.S3Upload(bucket=BUCKET, endpoint=f"http://{self.address}", force_path_style=True, access_key=key, secret=secret)
 
     @contextlib.asynccontextmanager
-    async def with_rules(self, refusal, headers=None):
+    async def with_rules(self, refusal, headers=None, afterwards=None):
         """Yields the endpoint of a proxy. `refusal` maps a request and its body to a status, or to `None` if it may pass.
 
-        The proxy adds `headers` to each response."""
+        The proxy adds `headers` to each response. The coroutine `afterwards` can delay a response, or replace its status."""
 
         async def handle(request):
             body = await request.read()
@@ -89,6 +89,8 @@ class S3:
                 return aiohttp.web.Response(status=status)
             url = yarl.URL(f"http://{self.address}{request.raw_path}", encoded=True)
             async with session.request(request.method, url, headers=request.headers, data=body) as answer:
+                if status := afterwards and await afterwards(request):
+                    return aiohttp.web.Response(status=status)
                 return aiohttp.web.Response(status=answer.status, headers={**answer.headers, **(headers or {})}, body=await answer.read())
 
         application = aiohttp.web.Application(client_max_size=1 << 24)

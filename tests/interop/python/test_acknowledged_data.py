@@ -1,6 +1,7 @@
 """No acknowledged message is lost when a node fails. `pytest -s` prints how long each byte stream takes."""
 
 import asyncio
+import base64
 import contextlib
 import re
 import subprocess
@@ -8,6 +9,7 @@ import uuid
 
 import pytest
 from agent import now_ms
+from backend import signed
 from cluster import Cluster
 from driver import assert_undisturbed, wait_for_media
 from media import Client, together, until
@@ -122,6 +124,30 @@ def test_kill_before_a_retransmission_to_the_recipient_loses_no_message(cluster,
             assert_undisturbed([sender, recipient], 0)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.no_colocation
+@pytest.mark.parametrize(("fault", "name"), [("freeze", "python"), pytest.param("kill", "chromium", marks=pytest.mark.long)])
+def test_messages_of_the_api_and_of_a_hidden_sender_arrive_once_through_a_takeover(cluster, room, fault, name):
+    jwt = signed(video={"roomAdmin": True, "room": room})
+
+    async def scenario(stack):
+        hidden = Client(cluster.url(2), room, "hidden", hidden=True)
+        async with call(cluster, room, name) as (reader,), together(hidden):
+            await await_standby(cluster, 1)
+            for number in range(150):
+                if number == 50:
+                    cluster.node(1).kill() if fault == "kill" else stack.enter_context(cluster.node(1).frozen())
+                await hidden.room.local_participant.publish_data(str(number), topic="count:hidden")
+                body = {"room": room, "data": base64.b64encode(b"%d" % number).decode(), "topic": "count:api"}
+                assert (await cluster.post(2 + number % 2, "/twirp/livekit.RoomService/SendData", body, jwt))[0] == 200
+                await asyncio.sleep(0.01)
+            for sender in ("hidden", "api"):
+                await until(lambda sender=sender: 149 in reader.numbers.get(sender, []), 30, f"the last message of {sender}")
+                assert reader.numbers[sender] == list(range(150))
+
+    with contextlib.ExitStack() as stack:
+        asyncio.run(scenario(stack))
 
 
 @pytest.mark.parametrize("fault", ["kill", pytest.param("freeze", marks=pytest.mark.long)])

@@ -201,7 +201,9 @@ def test_livekit_config_file_and_flags_start_a_node():
     media = f"port_range_start: {first}, port_range_end: {first + 1}"
     node.config.write_text(f"keys: {{devkey: secret}}\nredis: {{address: 'localhost:{free_port()}'}}\nrtc: {{{media}}}\n")
     checked = cluster.cli("config", "check", str(node.config)).stdout
-    assert "redis" not in checked and "port_range" not in checked
+    # These are listed as settings that apply, and no warning names them.
+    named = [line.split(": ")[0] for line in checked.splitlines() if "redis" in line or "port_range" in line]
+    assert sorted(named) == ["redis.address", "rtc.port_range_end", "rtc.port_range_start"]
     flags = ["--config", str(node.config), "--audio.active_level", "30"]
     assert "rtc.udp_port" in cluster.cli(*flags, "--rtc.udp_prot=1", check=False).stderr
     # Start twice, to check that the node also starts from an existing data directory.

@@ -385,7 +385,32 @@ def test_chat_from_viewers_arrives_with_its_sender(cluster, room):
 
 
 @pytest.mark.alone("must exceed a rate limit")
-def test_chat_flood_is_limited_and_counted_while_media_continues(cluster, room):
+def test_reliable_chat_above_the_budget_is_slowed_and_arrives_whole(cluster, room):
+    async def scenario():
+        async with stage_with(cluster, room, *one_viewer_per_region(cluster, room)) as (host, guest, anna, ben):
+            await publish_video(host)
+            await await_video([anna, ben], "host")
+            before, started = await metric(cluster, 2, "audience_messages_limited_total", "delayed"), time.monotonic()
+            sent = [("anna", b"%d" % number) for number in range(80)]
+            for _, message in sent:
+                await anna.room.local_participant.publish_data(message, topic="flood")
+            await host.room.local_participant.publish_data(b"x", topic="stage")
+            await until(lambda: received(ben, "stage"), TIMEOUT, "ben has the host's message")
+            assert len(received(ben, "flood")) < len(sent), "the stage does not wait for the chat"
+            await await_video([anna, ben], "host")
+            for client in (host, guest, ben):
+                await until(lambda client=client: len(received(client, "flood")) >= len(sent), 30, f"{client.identity} has all")
+                assert received(client, "flood") == sent
+            # The limit allows a burst of at most two seconds. A packet costs at least three deliveries.
+            assert len(sent) <= DELIVERIES_PER_SECOND / 3 * (time.monotonic() - started + 2)
+            assert await metric(cluster, 2, "audience_messages_limited_total", "delayed") > before
+            assert not any(client.named("reconnecting") for client in (host, guest, anna, ben))
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.alone("must exceed a rate limit")
+def test_lossy_chat_flood_is_limited_and_counted_while_media_continues(cluster, room):
     async def limited():
         return [await metric(cluster, 2, "audience_messages_limited_total", outcome) for outcome in ("withheld", "dropped")]
 
@@ -398,21 +423,15 @@ def test_chat_flood_is_limited_and_counted_while_media_continues(cluster, room):
             async def flood():
                 """Sends a batch of messages. Returns whether the node has begun to drop them."""
                 nonlocal sent
-                await asyncio.gather(*(anna.room.local_participant.publish_data(b"x", topic="flood") for _ in range(50)))
+                await asyncio.gather(*(anna.room.local_participant.publish_data(b"x", reliable=False, topic="flood") for _ in range(50)))
                 sent += 50
                 return (await limited())[1] > before[1]
 
-            async def unaccounted():
-                withheld, dropped = (now - then for now, then in zip(await limited(), before))
-                at_stage = [sent - dropped - len(received(client, "flood")) for client in (host, guest)]
-                return [*at_stage, sent - dropped - withheld - len(received(ben, "flood"))]
-
             await asyncio.gather(until_equal(flood, True, "whether messages are dropped"), await_video([anna, ben], "host"))
-            await until_equal(unaccounted, [0, 0, 0], "the number of uncounted losses at host, guest and ben")
-            # The limit allows a burst of at most two seconds. A packet costs at least three deliveries.
+            await await_video([anna, ben], "host")
+            assert (await limited())[0] > before[0]
             assert 0 < len(received(ben, "flood")) <= DELIVERIES_PER_SECOND / 3 * (time.monotonic() - started + 2)
             assert len(received(ben, "flood")) < len(received(host, "flood")) < sent
-            await await_video([anna, ben], "host")
             assert not any(client.named("reconnecting") for client in (host, guest, anna, ben))
 
     asyncio.run(scenario())
@@ -444,10 +463,22 @@ def test_viewers_resume_in_both_regions_after_sigkill_of_their_node(cluster, roo
             await await_media(viewers, "host")
             for node, balancer in balancers.items():
                 balancer.add(cluster.node(node).port)
-            await asyncio.to_thread(cluster.node(3).kill)
+            sent = []
+
+            async def send(count):
+                for _ in range(count):
+                    sent.append(("host", b"%d" % len(sent)))
+                    await host.room.local_participant.publish_data(sent[-1][1], topic="count")
+                    await asyncio.sleep(0.02)
+
+            await send(20)
+            await asyncio.gather(send(100), asyncio.to_thread(cluster.node(3).kill))
             for client in viewers:
                 await until(lambda: client.named("reconnected"), 30, f"{client.identity} has resumed")
             await await_media(viewers, "host")
+            for client in viewers:
+                await until(lambda client=client: sent[-1] in received(client, "count"), TIMEOUT, "the last message")
+                assert received(client, "count") == sent
             assert [sid(client) for client in viewers] == sids
             for node, client in zip(balancers, viewers):
                 assert not client.named("participant_disconnected")

@@ -8,8 +8,13 @@ from cluster import CLUSTER_SECRET, LOAD_TOLERANT, Cluster, free_port
 from differential.clients import signal
 from differential.run import play_at, play_on
 from media import KEY, SECRET
-from test_single_node import OWN_SECRET, PRIVATE, create_records, read_records
-from test_single_node import start  # noqa: F401
+from test_single_node import (
+    OWN_SECRET,
+    PRIVATE,
+    create_records,
+    read_records,
+    start,  # noqa: F401
+)
 from whip import create
 
 

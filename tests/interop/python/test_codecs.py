@@ -1,10 +1,16 @@
 """Runs the browser tests of VP9, AV1, backup codecs, playout delay and capture time in ../js."""
 
+import asyncio
+import itertools
 import json
 
 import pytest
 import test_js
+from agent import COUNTER_BITS, draw_counter, now_ms
 from cluster import Cluster
+from livekit import rtc
+from media import Client, together, until
+from test_standby import call
 
 pytestmark = [pytest.mark.no_colocation, pytest.mark.alone("uses a browser")]
 
@@ -95,3 +101,26 @@ def test_chromium_gets_the_configured_playout_delay_and_synchronised_streams():
 @pytest.mark.parametrize("mode", long("one connection", "two connections"))
 def test_chromium_reads_the_absolute_capture_time(cluster, mode):
     run(cluster, "timing", f"capture time, {mode}")
+
+
+@pytest.mark.parametrize("codec", ["VP9", *long("VP8", "H264", "AV1")])
+def test_chromium_without_frame_metadata_decodes_video_that_has_it(cluster, room, codec):
+    async def scenario():
+        async with call(cluster, room, "old-chromium") as (browser,), together(Client(cluster.url(2), room, "robot"), auto_subscribe=False) as (robot,):
+            # At this size, the SDK sends spatial layers.
+            source = rtc.VideoSource(960, 540)
+            features = [rtc.FrameMetadataFeature.FMF_USER_TIMESTAMP, rtc.FrameMetadataFeature.FMF_FRAME_ID]
+            options = rtc.TrackPublishOptions(source=rtc.TrackSource.SOURCE_CAMERA, video_codec=codec, frame_metadata_features=features)
+            await robot.room.local_participant.publish_track(rtc.LocalVideoTrack.create_video_track("stamped", source), options)
+
+            async def paint():
+                for count in itertools.count():
+                    frame = draw_counter(count % (1 << COUNTER_BITS), 960, 540)
+                    source.capture_frame(frame, metadata=rtc.FrameMetadata(user_timestamp=count + 1, frame_id=count + 1))
+                    await asyncio.sleep(0.1)
+
+            robot.tasks.append(asyncio.create_task(paint()))
+            since = now_ms() + 3000
+            await until(lambda: browser.has_all("robot", since, ["video"]), 30, "the browser decodes frames")
+
+    asyncio.run(scenario())

@@ -59,7 +59,7 @@ def test_sdks_connect_through_restrictive_firewalls(networks, program, network):
         ]
         if network == "tls-443":
             # Use only Chromium, because the Python and Node SDKs reject a private CA for TURN. See
-            # findings/python-sdk-turn-tls-roots.sh.
+            # tests/upstream/python-sdk-turn-tls-roots.sh.
             participants = [participants[2], Agent("second chromium", participants[2].program)]
         await asyncio.gather(*(participant.start() for participant in participants))
         took = {}

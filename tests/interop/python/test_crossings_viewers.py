@@ -179,11 +179,11 @@ def test_data_track_does_not_lift_the_chat_limit_of_a_viewer(cluster, room):
             await await_count(cluster, room, 3)
             track = await anna.room.local_participant.publish_data_track(name="track")
             started = time.monotonic()
-            for _ in range(40):
+            for _ in range(24):
                 await anna.room.local_participant.publish_data(b"x", topic="flood")
             await anna.room.local_participant.publish_data(b"x", topic="end", destination_identities=["ben"])
-            await until(lambda: received(ben, "end") and len(received(host, "flood")) == 40, TIMEOUT, "the last message")
-            assert len(received(ben, "flood")) <= PACKETS_PER_SECOND_MIN * (time.monotonic() - started + 2)
+            await until(lambda: received(ben, "end") and len(received(host, "flood")) == 24, TIMEOUT, "the last message")
+            assert 24 == len(received(ben, "flood")) <= PACKETS_PER_SECOND_MIN * (time.monotonic() - started + 2)
             async with together(viewer(cluster, 2, room, "carl")) as (carl,):
                 assert others(carl) == {"host"}
             assert track.is_published()

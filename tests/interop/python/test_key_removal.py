@@ -138,11 +138,11 @@ class TurnClient:
         body = b"".join(struct.pack("!HH", kind, len(value)) + value + bytes(-len(value) % 4) for kind, value in attributes.items())
         message = struct.pack("!HHI", method, len(body) + (24 if key else 0), 0x2112A442) + os.urandom(12) + body
         self.socket.send(message + (struct.pack("!HH", 8, 20) + hmac.digest(key, message, "sha1") if key else b""))
-        response, found, start = self.socket.recv(1500), {}, 20
-        while start < len(response):
-            kind, size = struct.unpack_from("!HH", response, start)
-            found[kind] = response[start + 4 : start + 4 + size]
-            start += 4 + size + -size % 4
+        response, found, offset = self.socket.recv(1500), {}, 20
+        while offset < len(response):
+            kind, size = struct.unpack_from("!HH", response, offset)
+            found[kind] = response[offset + 4 : offset + 4 + size]
+            offset += 4 + size + -size % 4
         return struct.unpack_from("!H", response)[0] == 0x100 | method, found
 
     def may(self, method):

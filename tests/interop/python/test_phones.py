@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import socket
+import ssl
 import statistics
 import subprocess
 import time
@@ -20,8 +21,12 @@ from test_balancer_files import adapt
 
 pytestmark = [pytest.mark.long, pytest.mark.alone("uses a browser, and bounds pauses on default settings")]
 
-STAND_INS = ["android", "swift", "flutter"]
-CALLERS = [*STAND_INS, "rn", "go"]
+ANDROID = ["android", "android2"]
+SWIFT = ["swift", "swift2"]
+FLUTTER = ["flutter", "flutter2"]
+STAND_INS = [*ANDROID, *SWIFT, *FLUTTER]
+REAL_SDKS = ["rn", "go"]
+CALLERS = [*STAND_INS, *REAL_SDKS]
 # Attributes need signalling, so they pause for as long as a caller's socket is on a frozen node.
 FROZEN_SOCKET = limits(attributes=UNLIMITED)
 
@@ -45,21 +50,77 @@ def fault_at_home(fault, seconds=10, **options):
     return scenario
 
 
+def transport_options(transport):
+    turn = {"enabled": True, "allow_restricted_peer_cidrs": ["127.0.0.1"]}
+    return {"transport": transport, "settings": {"turn": turn} if transport == "turn-udp" else None}
+
+
+def limits_without_a_standby(fault):
+    # After a freeze, callers wait for an ICE failure or a ping timeout.
+    seconds = 25 if fault == SIGSTOP else 8
+    # Pion doubles its SCTP timeout without a useful limit. After 15 s, it retransmits next at 31 s.
+    return limits(media=seconds, data=35 if fault == SIGSTOP else 13, attributes=seconds)
+
+
+@pytest.mark.parametrize("transport", ["udp", "tcp", "turn-udp"], ids=["direct", "tcp", "turn"])
+@pytest.mark.parametrize("fault", [SIGKILL, SIGSTOP, SIGTERM], ids=["kill", "freeze", "drain"])
+def test_phones_stay_in_their_room(fault, transport):
+    if transport != "udp":
+        pause_limits = limits_without_a_standby(fault)
+    else:
+        pause_limits = FROZEN_SOCKET if fault == SIGSTOP else limits()
+    # A resume can still fail while media flows: 10 s after its start, which a freeze delays until the ping timeout.
+    seconds = {SIGKILL: 13, SIGTERM: 20, SIGSTOP: 33}[fault]
+    run(fault_at_home(fault, seconds), STAND_INS, pause_limits, **transport_options(transport))
+
+
+def test_a_prepared_connection_stays_open_for_30_s(tmp_path):
+    files = {"cert_file": str(tmp_path / "cert"), "key_file": str(tmp_path / "key")}
+    request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node -addext subjectAltName=DNS:node".split()
+    subprocess.run([*request, "-out", files["cert_file"], "-keyout", files["key_file"]], check=True, capture_output=True)
+    port = free_port()
+    with Cluster.running(nodes=1, settings={"tls": {"port": port, **files}, "limit": {"request_timeout": "3s"}}) as cluster:
+        plain, unused, slow = (socket.create_connection(("127.0.0.1", cluster.node(1).port), 10) for _ in range(3))
+        context = ssl.create_default_context(cafile=files["cert_file"])
+        encrypted = context.wrap_socket(socket.create_connection(("127.0.0.1", port), 10), server_hostname="node")
+        slow.sendall(b"GET / HTTP/1.1\r\n")
+        assert slow.recv(100) == b""
+        time.sleep(27)
+        for connection in (plain, encrypted):
+            connection.sendall(b"GET / HTTP/1.1\r\n")
+            time.sleep(0.5)
+            connection.sendall(b"Host: node\r\n\r\n")
+            assert connection.recv(100).startswith(b"HTTP/1.1 200")
+        assert unused.recv(100) == b""
+
+
 def test_kill():
-    run(fault_at_home(SIGKILL), CALLERS, limits())
+    run(fault_at_home(SIGKILL), REAL_SDKS, limits())
 
 
 def test_drain():
-    run(fault_at_home(SIGTERM, seconds=20), CALLERS, limits())
+    run(fault_at_home(SIGTERM, seconds=20), REAL_SDKS, limits())
 
 
 def test_swift_resumes_slowly_without_a_standby():
     async def scenario(call):
-        call.parties["swift"].balancer.delay = 3
+        for caller in call.callers:
+            caller.balancer.delay = 3
         call.inject(SIGSTOP, HOME)
         await call.watch()
 
-    run(scenario, ["swift"], limits(media=13, data=17, attributes=13), settings={"rtc": {"standby_candidate": False}})
+    run(scenario, SWIFT, limits(media=13, data=17, attributes=13), settings={"rtc": {"standby_candidate": False}})
+
+
+def test_phones_stay_behind_a_balancer_that_notices_a_freeze_late():
+    # Swift resumes only once, and the balancer is in time for its ping timeout. Flutter tries again, unless ICE has failed.
+    async def scenario(call):
+        # Flutter holds its messages for the 10 s in which its own first resume waits for the frozen node.
+        for name in FLUTTER:
+            call.parties[name].limits.update(data_up=13, rpc=13)
+        await fault_at_home(SIGSTOP, seconds=33, unaware_seconds=14)(call)
+
+    run(scenario, STAND_INS, FROZEN_SOCKET)
 
 
 def test_freeze_with_direct_callers():
@@ -115,7 +176,7 @@ def test_callers_without_pings_stay_when_their_forwarder_freezes():
         # This exceeds the signalling and resume timeouts together.
         await call.watch(125)
 
-    run(scenario, forwarded(["swift", "flutter", "go"]), limits(data=3.5, attributes=UNLIMITED), entry=SUCCESSOR)
+    run(scenario, forwarded([*SWIFT, "go"]), limits(data=3.5, attributes=UNLIMITED), entry=SUCCESSOR)
 
 
 @pytest.mark.parametrize("route", ["direct", "forwarded"])
@@ -150,16 +211,9 @@ def test_rolling_restart():
 @pytest.mark.parametrize("transport", ["tcp", "turn-udp"])
 @kill_and_freeze
 def test_callers_on_tcp_or_turn(fault, transport):
-    # These callers have no path to a standby. After a freeze, they wait for an ICE failure or a ping timeout.
-    seconds = 25 if fault == SIGSTOP else 8
-    # Pion doubles its SCTP timeout without a useful limit. After 15 s, it retransmits next at 31 s.
-    pause_limits = limits(media=seconds, data=35 if fault == SIGSTOP else 13, attributes=seconds)
-    if transport == "tcp":
-        # The Go SDK has no option that restricts it to TCP.
-        run(fault_at_home(fault), [*STAND_INS, "rn"], pause_limits, transport=transport)
-    else:
-        turn = {"enabled": True, "allow_restricted_peer_cidrs": ["127.0.0.1"]}
-        run(fault_at_home(fault), CALLERS, pause_limits, transport=transport, settings={"turn": turn})
+    # The Go SDK has no option that restricts it to TCP.
+    names = ["rn"] if transport == "tcp" else REAL_SDKS
+    run(fault_at_home(fault), names, limits_without_a_standby(fault), **transport_options(transport))
 
 
 def test_callers_with_a_frozen_socket_receive_a_new_track():
@@ -172,7 +226,10 @@ def test_callers_with_a_frozen_socket_receive_a_new_track():
         # The Go SDK's messages may pause until it resumes, and RPC responses are messages too.
         call.parties["go"].limits.update(data_up=seconds, rpc=seconds)
         # Android resumes only when ICE fails, and libwebrtc stops sending 10 s before that.
-        call.parties["android"].limits.update(audio_up=12, data_up=15, rpc=15)
+        for name in ANDROID:
+            call.parties[name].limits.update(audio_up=12, data_up=15, rpc=15)
+        # With one connection it then sends no SACK either, so messages to it wait for the next retransmission.
+        call.parties["android"].limits.update(data_down=20, rpc=24)
         await call.resume_callers()
         call.inject(SIGSTOP, HOME)
         await until(lambda: any(caller.since(call.start + 2, "audio_up") for caller in call.callers), 20, "the agent has a new home")

@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import pathlib
+import re
 import shutil
 import time
 
@@ -117,11 +118,11 @@ class Egress:
     async def reaches(self, status):
         return await self.until(lambda info: info.status == status)
 
-    async def stop(self):
+    async def stop(self, status=Status.EGRESS_COMPLETE):
         async with server_api(self.url) as server:
             self.stopped_at = time.time()
             await server.egress.stop_egress(api.StopEgressRequest(egress_id=self.id))
-        return await self.reaches(Status.EGRESS_COMPLETE)
+        return await self.reaches(status)
 
 
 @contextlib.asynccontextmanager
@@ -223,7 +224,7 @@ def test_both_parts_in_a_folder_play_after_a_kill(room, tmp_path):
         assert [file.location for file in info.file_results] == list(map(str, paths))
         for path, node in zip(paths, (3, successor)):
             assert Audio(path).heard(LOW) > 0.3
-            assert f"{path.name} is on node {node}" in info.details
+            assert f"{path.name} is on node {node} (127.0.0.1)" in info.details
         assert "gap: " in info.details
         gap = egress.stopped_at - egress.started_at - sum(Audio(path).heard(LOW) for path in paths)
         print(f"{gap:.2f} s are missing")
@@ -580,18 +581,23 @@ def test_nothing_is_lost_if_the_store_returns(single, s3, room, tmp_path):
 
 
 @pytest.mark.long
-def test_temporary_objects_play_if_the_store_stays_down(s3, room, tmp_path):
+def test_temporary_objects_and_the_spool_play_if_the_store_stays_down(s3, room, tmp_path):
     async def scenario(cluster):
         async with recorded_tone(cluster.url(1), room, s3.upload()) as egress:
             await until(lambda: len(s3.names(room)) > 4, 20, "the store has temporary objects")
             async with s3.down():
-                return await egress.reaches(Status.EGRESS_FAILED)
+                await asyncio.sleep(8)
+                return await egress.stop(Status.EGRESS_FAILED)
 
     with recording_cluster(1, store_timeout="2s") as cluster:
-        assert "cannot reach the store" in asyncio.run(scenario(cluster)).error
+        info = asyncio.run(scenario(cluster))
+        spool = pathlib.Path(re.search(r"remains in (\S+) on node 1", info.details)[1])
+        chunks = {one.name: one.read_bytes() for one in spool.glob("[0-9]*")}
+    assert "cannot reach the store" in info.error and not info.file_results
+    chunks |= {name.rsplit("/", 1)[1]: content for name, content in s3.objects(room).items()}
     path = tmp_path / "part.ogg"
-    path.write_bytes(b"".join(map(s3.read, s3.names(room))))
-    assert Audio(path).heard(LOW) > 2
+    path.write_bytes(b"".join(chunks[name] for name in sorted(chunks)))
+    assert Audio(path).heard(LOW) > 11
 
 
 @pytest.mark.long

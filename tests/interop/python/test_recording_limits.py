@@ -61,7 +61,7 @@ def test_a_recording_ends_before_its_disk_is_full_and_new_ones_go_elsewhere(room
             assert await node_of(cluster, names[0], egress) == 1
             await asyncio.sleep(2)
             leave(100_000)
-            info = await egress.reaches(Status.EGRESS_FAILED)
+            info = await egress.reaches(Status.EGRESS_LIMIT_REACHED)
         (file,) = info.file_results
         assert "nearly full" in info.error and Audio(file.location).heard(LOW) > 2 and file.size == os.path.getsize(file.location)
         async with recorded_tone(url, names[1]) as egress:

@@ -1,8 +1,9 @@
-"""This build reads the data directory and the backup of every release.
+"""This build reads the data directories and the backup of every release.
 
 `python test_releases.py` adds those of the binary's version to `releases/`. Never change the files of a release."""
 
 import asyncio
+import contextlib
 import json
 import pathlib
 import shutil
@@ -11,7 +12,7 @@ import tarfile
 
 import pytest
 from backend import signed
-from cluster import Cluster
+from cluster import Cluster, binary
 from media import Client, together
 from whip import create
 
@@ -70,6 +71,26 @@ def test_node_serves_the_stored_state_of_a_release(release, source):
     cluster.check_logs()
 
 
+@pytest.mark.parametrize("release", sorted(path.parent.name for path in RELEASES.glob("*/cluster.tar.xz")))
+def test_three_nodes_of_a_release_all_restart_on_this_build(release):
+    cluster, path = Cluster(nodes=3), RELEASES / release / "cluster.tar.xz"
+    shutil.unpack_archive(path, cluster.folder)
+    try:
+        for node in cluster.nodes:
+            node.write_config([one.cluster_address for one in cluster.nodes], SETTINGS)
+            node.start()
+        for node in cluster.nodes:
+            cluster.wait(node.healthy, 40, f"node {node.number} starts")
+        assert asyncio.run(read_lists(cluster)) == json.loads(path.with_name("cluster.json").read_text())
+        versions = {node["version"].split("+")[0] for node in cluster.admin("nodes")["nodes"]}
+        assert versions == {cluster.cli("--version").stdout.split()[1]}
+        asyncio.run(fill(cluster, "after-the-upgrade"))
+    finally:
+        for node in cluster.nodes:
+            node.kill()
+    cluster.check_logs()
+
+
 async def fill(cluster, room):
     timeouts = {"empty_timeout": CENTURY, "departure_timeout": CENTURY}
     await call(cluster, "RoomService/CreateRoom", room, name=room, metadata=f"about {room}", max_participants=7, **timeouts)
@@ -81,12 +102,10 @@ async def fill(cluster, room):
     await call(cluster, "SIP/CreateSIPDispatchRule", room, name=room, rule=rule)
 
 
-async def write_release(cluster):
-    """Kills the node during two calls, so that the files also have participants and tracks."""
-    node, folder = cluster.node(1), RELEASES / cluster.cli("--version").stdout.split()[1]
-    folder.mkdir(parents=True)
-    # tests/previous.sh builds this commit for the next version's upgrade test.
-    (folder / "commit").write_bytes(subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=RELEASES))
+@contextlib.asynccontextmanager
+async def two_calls(cluster, lists):
+    """Fills the cluster, and writes its lists to the file `lists`. Kills all nodes during two calls, so that
+    their files also have participants and tracks."""
     await fill(cluster, ROOMS[0])
     async with together(Client(cluster.url(1), ROOMS[0], "anna")) as (anna,):
         await anna.publish_tone(440)
@@ -94,13 +113,35 @@ async def write_release(cluster):
         await fill(cluster, ROOMS[1])
         async with together(Client(cluster.url(1), ROOMS[1], "ben")) as (ben,):
             await ben.publish_counter(simulcast=True)
-            (folder / "lists.json").write_text(json.dumps(await read_lists(cluster), indent=1) + "\n")
-            cluster.cli("cluster", "backup", str(folder / "backup"), "--config", str(node.config))
-            node.kill()
+            with lists.open("x") as file:
+                print(json.dumps(await read_lists(cluster), indent=1), file=file)
+            yield
+            for node in cluster.nodes:
+                node.kill()
+
+
+async def write_node(cluster, folder):
+    node = cluster.node(1)
+    folder.mkdir(parents=True)
+    # tests/previous.sh builds this commit for the next version's upgrade test.
+    (folder / "commit").write_bytes(subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=RELEASES))
+    async with two_calls(cluster, folder / "lists.json"):
+        cluster.cli("cluster", "backup", str(folder / "backup"), "--config", str(node.config))
     with tarfile.open(folder / "data.tar.xz", "w:xz") as archive:
         archive.add(node.folder / "data", "data")
 
 
+async def write_cluster(cluster, folder):
+    async with two_calls(cluster, folder / "cluster.json"):
+        pass
+    with tarfile.open(folder / "cluster.tar.xz", "w:xz") as archive:
+        for node in cluster.nodes:
+            archive.add(node.folder / "data", f"{node.folder.name}/data")
+
+
 if __name__ == "__main__":
-    with Cluster.running(nodes=1, settings=SETTINGS) as running:
-        asyncio.run(write_release(running))
+    release = RELEASES / subprocess.check_output([binary(), "--version"], text=True).split()[1]
+    for count, write, name in [(1, write_node, "data.tar.xz"), (3, write_cluster, "cluster.tar.xz")]:
+        if not (release / name).exists():
+            with Cluster.running(nodes=count, settings=SETTINGS) as running:
+                asyncio.run(write(running, release))

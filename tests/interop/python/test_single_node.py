@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from backend import signed
-from cluster import LOAD_TOLERANT, Cluster, binary, free_port
+from cluster import LOAD_TOLERANT, ROOT, Cluster, binary, free_port
 from differential.run import play_at
 from livekit import api
 from media import Client, together, token, until
@@ -235,6 +235,51 @@ def test_node_without_a_writable_folder_warns_and_removes_its_temporary_state(st
 def test_check_reads_its_file_even_if_a_variable_has_the_configuration(start):
     (start.folder / "edited.yaml").write_text("prot: 7880")
     assert start("config", "check", start.folder / "edited.yaml").wait_for("`prot`").process.wait(30) == 1
+
+
+def test_check_lists_the_settings_and_refuses_a_misspelled_variable(start):
+    code, text = start("config", "check", environment={"FLOTILLA_ROOM_AUTO_CREATE": "false"}, admin={"token": PRIVATE}).outcome()
+    assert code == 0 and "room.auto_create: false (FLOTILLA_ROOM_AUTO_CREATE)" in text and "admin.token: hidden" in text, text
+    assert PRIVATE not in text
+    code, text = start(environment={"FLOTILLA_ROOM_AUTOCREATE": "false"}).outcome()
+    assert code == 1 and "did you mean FLOTILLA_ROOM_AUTO_CREATE" in text, text
+
+
+def test_check_reads_certificates_as_people_save_them_or_names_the_cause(start):
+    folder = start.folder
+    subprocess.run([ROOT / "tests/certificate.sh", folder, "DNS:a.test"], check=True, capture_output=True)
+    commands = "pkey -in key.pem -aes128 -passout pass:hush -out locked.pem", "x509 -in cert.pem -outform der -out cert.der"
+    for command in commands:
+        subprocess.run(["openssl", *command.split()], cwd=folder, check=True, capture_output=True)
+    own, authority = ((folder / name).read_text() for name in ("cert.pem", "ca.pem"))
+    (folder / "windows.pem").write_text(own + authority, encoding="utf-16", newline="\r\n")
+    (folder / "reversed.pem").write_text(authority + own)
+    (folder / "cut.pem").write_text(own[:300])
+    for certificate, key, expected in [
+        ("windows.pem", "key.pem", "is valid"),
+        ("reversed.pem", "key.pem", "wrong order"),
+        ("cut.pem", "key.pem", "cut off"),
+        ("cert.der", "key.pem", "no PEM certificate"),
+        ("cert.pem", "locked.pem", "is encrypted"),
+        ("cert.pem", "ca.key", "does not belong"),
+    ]:
+        tls = {"port": free_port(), "cert_file": str(folder / certificate), "key_file": str(folder / key)}
+        code, text = start("config", "check", tls=tls).outcome()
+        assert expected in text and (code == 0) == (expected == "is valid"), text
+
+
+def test_node_leaves_a_redis_that_has_become_a_replica(start, tmp_path):
+    with contextlib.closing(Redis(tmp_path)) as servers:
+        redis = servers.single()
+        node = start(redis=redis).wait_for("connected to Redis")
+        servers.servers[0].cli("replicaof", "127.0.0.1", str(servers.add().port))
+        node.wait_for("this Redis is a replica")
+        servers.servers[0].cli("replicaof", "no", "one")
+        Cluster.wait(lambda: node.log.read_text().count("connected to Redis") == 2, 30, "the node is back")
+
+        login = {"username": "limited", "password": PRIVATE, "db": 1}
+        servers.servers[0].cli("acl", "setuser", "limited", "on", f">{PRIVATE}", "~*", "&*", "+@all", "-role")
+        start(redis={**redis, **login}).wait_for("connected to Redis")
 
 
 def test_node_that_has_started_with_an_unusable_log_level_reloads_its_keys(start):

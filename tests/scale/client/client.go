@@ -82,6 +82,7 @@ type client struct {
 	ended         chan struct{}
 	endOnce       sync.Once
 	joinBytes     atomic.Int64
+	isRefused     atomic.Bool
 	stats         stats
 }
 
@@ -134,7 +135,7 @@ func (c *client) join(url string) bool {
 	return true
 }
 
-// run serves the first signal connection, and those of the resumes. Only clients without tracks can resume.
+// run serves the first signal connection, and those of the resumes.
 func (c *client) run(url string) {
 	reason := c.serve(url + signalPath + c.token)
 	urls := c.options.ResumeURLs
@@ -155,8 +156,12 @@ func (c *client) ping() {
 
 // serve handles one signal connection, and returns why it ended.
 func (c *client) serve(url string) string {
+	if c.options.Standby {
+		url += "&browser=chrome"
+	}
 	socket, response, err := dialer.Dial(url, nil)
 	if err != nil {
+		c.isRefused.Store(response != nil && response.StatusCode == http.StatusServiceUnavailable)
 		return describeRefusal(response, err)
 	}
 	defer socket.Close()
@@ -238,6 +243,12 @@ func (c *client) handleResponse(message []byte) string {
 	case responseReconnect:
 		c.stats.recordResume()
 		c.send(requestSyncState, c.syncState())
+		if c.options.Publish {
+			c.publisher.Lock()
+			c.publisher.restartICE()
+			c.publisher.Unlock()
+			c.send(requestOffer, encode(1, "offer", 2, c.publisher.offer(c.ssrc), 3, 2))
+		}
 	}
 	return ""
 }

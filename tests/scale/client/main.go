@@ -29,6 +29,12 @@ type request struct {
 	// No join begins later than this many seconds after the request. Chat lasts this long.
 	Seconds         float64
 	Publish, Hidden bool
+	// Joins per second, unless 0. A client that is refused with status 503 then tries again every two seconds.
+	Rate float64
+	// A quiet publisher sends one short packet a second. Its listeners count only the stream.
+	Quiet bool
+	// The clients get a standby candidate, and follow its nomination.
+	Standby bool
 	// A writer has a publisher peer connection for data. A probe decrypts each media packet to measure its delay.
 	Writes, Probes bool
 	// Clients join at each of URLs in turn. A client that loses its connection resumes at one of ResumeURLs.
@@ -132,27 +138,34 @@ func joinAll(r *request, result *response) {
 				if index >= r.Count {
 					return
 				}
-				joinOne(r, r.First+index, result)
+				if r.Rate > 0 {
+					time.Sleep(time.Until(begin.Add(time.Duration(float64(index) / r.Rate * 1e9))))
+				}
+				for joinOne(r, r.First+index, result) && r.Rate > 0 && time.Since(begin).Seconds() < r.Seconds {
+					time.Sleep(jitter(2 * time.Second))
+				}
 			}
 		})
 	}
 	workers.Wait()
 }
 
-func joinOne(r *request, number int, result *response) {
+// joinOne returns whether the client was refused with status 503.
+func joinOne(r *request, number int, result *response) bool {
 	room, begin := r.Room, time.Now()
 	if r.RoomSize > 0 {
 		room += fmt.Sprint(number / r.RoomSize)
 	}
 	c := newClient(r, room, fmt.Sprintf("%s-%06d", r.Group, number))
 	if !c.join(r.URLs[number%len(r.URLs)]) {
-		return
+		return c.isRefused.Load()
 	}
 	mutex.Lock()
 	defer mutex.Unlock()
 	clients = append(clients, c)
 	result.JoinMs = append(result.JoinMs, time.Since(begin).Milliseconds())
 	result.JoinBytes = append(result.JoinBytes, c.joinBytes.Load())
+	return false
 }
 
 // countEvent counts a refusal, a disconnection or a resume attempt by its text.

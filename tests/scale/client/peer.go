@@ -17,6 +17,9 @@ import (
 	"github.com/pion/stun/v3"
 )
 
+// The payload of a publisher that is not quiet. In a meeting, no shorter packet counts as speech.
+const speechBytes = 80
+
 var bigEndian = binary.BigEndian
 
 type peer struct {
@@ -69,9 +72,11 @@ func newPeer(c *client, isPublisher bool) *peer {
 func (p *peer) setRemoteDescription(sdp string) {
 	p.Lock()
 	if ufrag := attribute(sdp, "ice-ufrag"); ufrag != p.remoteUfrag {
-		if p.remoteUfrag != "" { // ICE restart
-			p.ufrag, p.password, p.remote = rand.Text()[:8], rand.Text(), netip.AddrPort{}
-			clear(p.highest)
+		if p.remoteUfrag != "" && !p.isPublisher {
+			p.restartICE()
+		}
+		if p.remoteUfrag != "" {
+			p.remote = netip.AddrPort{}
 		}
 		p.remoteUfrag, p.remotePassword, p.isChecked = ufrag, attribute(sdp, "ice-pwd"), false
 	}
@@ -90,6 +95,12 @@ func (p *peer) setRemoteDescription(sdp string) {
 		}
 	}
 	p.requestCheck()
+}
+
+// restartICE takes new credentials. The caller holds the lock.
+func (p *peer) restartICE() {
+	p.ufrag, p.password = rand.Text()[:8], rand.Text()
+	clear(p.highest)
 }
 
 // addCandidate selects the first UDP candidate on the servers' address.
@@ -202,6 +213,10 @@ func (p *peer) handlePacket(packet []byte, from netip.AddrPort) {
 			&stun.XORMappedAddress{IP: from.Addr().AsSlice(), Port: int(from.Port())},
 			stun.NewShortTermIntegrity(p.password), stun.Fingerprint)
 		p.socket.WriteToUDPAddrPort(response.Raw, from)
+		check := &stun.Message{Raw: packet}
+		if p.isChecked && from != p.remote && check.Decode() == nil && check.Contains(stun.AttrUseCandidate) {
+			p.remote, p.isControlling = from, false
+		}
 	case packet[0] == 1 && packet[1] == 1: // STUN binding response
 		p.isChecked = true
 		if p.dtls == nil {
@@ -223,6 +238,9 @@ func (p *peer) handleMedia(packet []byte, from netip.AddrPort) {
 	if highest, exists := p.highest[ssrc]; exists {
 		if step := int16(sequence - uint16(highest)); step > 0 {
 			p.highest[ssrc] = highest + uint32(step)
+			if p.client.options.Rate > 0 && len(packet) < speechBytes {
+				return
+			}
 			p.client.stats.recordPacket(false, int64(step)-1)
 			if p.client.options.Probes {
 				p.measureDelay(packet)
@@ -230,7 +248,10 @@ func (p *peer) handleMedia(packet []byte, from netip.AddrPort) {
 		}
 	} else if _, err := p.inbound.DecryptRTP(nil, packet, nil); err == nil && from == p.remote {
 		p.highest[ssrc] = uint32(sequence)
-		p.client.stats.recordPacket(true, 0)
+		p.client.stats.recordStreams(len(p.highest))
+		if len(packet) >= speechBytes || p.client.options.Rate == 0 {
+			p.client.stats.recordPacket(true, 0)
+		}
 	}
 }
 
@@ -247,6 +268,12 @@ func (p *peer) publishAudio(ssrc uint32) {
 	for sequence := uint16(1); !p.client.hasEnded(); sequence++ {
 		time.Sleep(time.Until(next))
 		period := time.Second / time.Duration(packetRate.Load())
+		payload, level := make([]byte, speechBytes), byte(127)
+		if p.client.options.Quiet {
+			period, payload = time.Second, payload[:9]
+		} else if p.client.options.Rate > 0 {
+			level = 20
+		}
 		next = next.Add(period * (1 + time.Since(next)/period))
 
 		packet := bigEndian.AppendUint16([]byte{0x90, 111}, sequence)
@@ -254,12 +281,12 @@ func (p *peer) publishAudio(ssrc uint32) {
 		packet = bigEndian.AppendUint32(packet, ssrc)
 		// The header extensions are the transport-wide sequence number and the audio level.
 		packet = bigEndian.AppendUint16(append(packet, 0xbe, 0xde, 0, 2, 0x31), sequence)
-		packet = append(packet, 0x10, 127, 0, 0, 0)
-		payload := [80]byte{0x78}
+		packet = append(packet, 0x10, level, 0, 0, 0)
+		payload[0] = 0x78
 		bigEndian.PutUint64(payload[len(payload)-8:], uint64(time.Now().UnixMilli()))
 		p.Lock()
 		if p.outbound != nil {
-			encrypted, _ := p.outbound.EncryptRTP(nil, append(packet, payload[:]...), nil)
+			encrypted, _ := p.outbound.EncryptRTP(nil, append(packet, payload...), nil)
 			p.socket.WriteToUDPAddrPort(encrypted, p.remote)
 			packetsSent.Add(1)
 		}

@@ -12,6 +12,8 @@ type details struct {
 	ResumedAt int64 `json:"resumed_at"`
 	// The first media packet since the join, or since the last resume attempt.
 	FirstPacketAt int64 `json:"first_packet_at"`
+	// The number of SSRCs since the last ICE restart.
+	Streams int `json:"streams"`
 	// These cover the time since startMeasurement. The gap includes one that has not ended.
 	Packets  int64 `json:"packets"`
 	MaxGapMs int64 `json:"max_gap_ms"`
@@ -44,6 +46,12 @@ func (s *stats) recordPacket(startsStream bool, lost int64) {
 	s.Packets++
 	s.Lost += lost
 	s.MaxGapMs, s.lastPacketAt = max(s.MaxGapMs, now-s.lastPacketAt), now
+}
+
+func (s *stats) recordStreams(count int) {
+	s.Lock()
+	defer s.Unlock()
+	s.Streams = count
 }
 
 func (s *stats) recordDelay(ms int64) {

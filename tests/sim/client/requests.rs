@@ -18,6 +18,7 @@ impl Client {
             video: Some(VideoGrant {
                 room_join: true,
                 room: self.room.clone(),
+                hidden: self.number % 5 == 2,
                 can_update_own_metadata: Some(true),
                 ..VideoGrant::default()
             }),
@@ -63,6 +64,7 @@ impl Client {
             datachannel_receive_states: self
                 .received
                 .iter()
+                .filter(|(sid, _)| !self.anonymous.contains(*sid))
                 .take(if self.sdk == Sdk::Go { 0 } else { usize::MAX })
                 .map(|(sid, last)| proto::DataChannelReceiveState {
                     publisher_sid: sid.0.clone(),

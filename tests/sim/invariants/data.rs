@@ -1,12 +1,13 @@
 //! Invariant I11: reliable data messages reach every participant in order and without gaps, across
-//! takeovers.
+//! takeovers. That includes those of hidden participants and of the server API.
 //!
 //! The guarantee has three limits, which the check allows:
 //!
 //! - Nodes buffer messages for a disconnected client for only twenty seconds.
-//! - A previous home that was paused may deliver an old message to a client that has just joined.
-//! - A message is lost if all nodes that hold it crash, or some crash and the others are cut off. That takes two nodes, or one if there was
-//!   no quorum when it was sent. It is also lost if at least two nodes hold it, and all are cut off and declared lost.
+//! - A sender's paused or new home may deliver an old message to a client that has just joined.
+//! - A message is lost if all nodes that hold it crash, or some crash while the others are cut off from the majority.
+//!   That takes two nodes, or one if there was no quorum when it was sent. It is also lost if at least two nodes hold
+//!   it, and all are cut off and declared lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +15,7 @@ use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{ParticipantSid, Revision};
 
 use super::Invariant;
+use crate::backend::label_of;
 use crate::client::Phase;
 use crate::observer::{Context, Fact};
 use crate::time::{Time, ms, secs};
@@ -42,8 +44,8 @@ struct Copies {
     /// Whether the message was sufficiently replicated, which means that two nodes received it.
     /// Also true if the cluster had no quorum when the message was sent.
     enough: bool,
-    /// Whether a node has crashed with its copy.
-    has_crashed: bool,
+    /// When a node last crashed with its copy.
+    crashed_at: Option<Time>,
     /// Holders that the log has declared lost since they received the message.
     declared_lost: BTreeSet<u64>,
     /// Whether all holders, and at least two, were once cut off and declared lost.
@@ -67,19 +69,23 @@ impl Copies {
             self.declared_lost.insert(node);
             self.have_failed_together |= self.holders.len() >= 2
                 && self.declared_lost == self.holders
-                && self.were_all_cut_off(context);
+                && self.were_all_isolated(context, context.now);
         }
     }
 
-    fn were_all_cut_off(&self, context: &Context) -> bool {
-        self.holders
-            .iter()
-            .all(|node| context.last_cut[*node as usize] >= Some(self.sent))
+    /// Whether each holder was cut off from the majority at `since`, or later.
+    fn were_all_isolated(&self, context: &Context, since: Time) -> bool {
+        self.holders.iter().all(|node| {
+            context.last_isolated[*node as usize].is_some_and(|at| at + QUORUM_SAMPLE_AGE >= since)
+        })
     }
 
     fn is_cut_off(&self, context: &Context) -> bool {
         self.have_failed_together
-            || (self.enough && self.has_crashed && self.were_all_cut_off(context))
+            || self.enough
+                && self
+                    .crashed_at
+                    .is_some_and(|at| self.were_all_isolated(context, at))
     }
 
     fn is_gone(&self) -> bool {
@@ -114,9 +120,11 @@ impl ExactlyOnce {
                     copies.add(*home);
                 }
             }
-            Fact::NodeReceivedData { node, from, data } if data.sequence != 0 => {
-                let message = (ParticipantSid(data.from.clone()), data.sequence);
-                let copies = self.messages.entry(message).or_default();
+            Fact::NodeReceivedData { node, from, data } => {
+                let Some((sender, sequence, _)) = label_of(&data.payload) else {
+                    return;
+                };
+                let copies = self.messages.entry((sender, sequence)).or_default();
                 copies.add(*from);
                 copies.add(*node);
                 if data.only.is_empty() {
@@ -132,7 +140,9 @@ impl ExactlyOnce {
             // because messages sent during the downtime never arrived.
             Fact::Ended { node, .. } | Fact::Started { node, .. } => {
                 for copies in self.messages.values_mut() {
-                    copies.has_crashed |= copies.holders.remove(node);
+                    if copies.holders.remove(node) {
+                        copies.crashed_at = Some(context.now);
+                    }
                 }
             }
             _ => {}
@@ -197,7 +207,13 @@ impl Invariant for ExactlyOnce {
         // Nodes cache messages for 20 s, so a client may miss some after a longer outage. The
         // threshold is 18 s, because a client notices an outage only after a delay.
         let was_away = *away >= secs(18);
-        let is_first = last.is_none();
+        // A message from before the join, which a new home has repeated, promises none of those after it.
+        let is_first = last.is_none_or(|last| {
+            let copies = self.messages.get(&((*sender).clone(), last));
+            copies
+                .zip(self.joined.get(*own))
+                .is_some_and(|(copies, at)| copies.sent < *at)
+        });
         let last = last.unwrap_or(0);
         let is_lost = |missing| {
             if self
@@ -244,5 +260,39 @@ impl Invariant for ExactlyOnce {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cut_that_has_healed_excuses_no_loss() {
+        let at = |seconds| Time(secs(seconds));
+        // When node 2 was last cut off. The message is sent at 1 s, and its other copy is lost at 9 s.
+        for (isolated, is_excused) in [(None, false), (Some(5), false), (Some(9), true)] {
+            let mut context = Context {
+                now: at(9),
+                ..Context::default()
+            };
+            context.last_isolated[1] = Some(at(9));
+            context.last_isolated[2] = isolated.map(at);
+            let copies = |holders: &[u64]| Copies {
+                holders: holders.iter().copied().collect(),
+                enough: true,
+                sent: at(1),
+                ..Copies::default()
+            };
+            let crashed = Copies {
+                crashed_at: Some(at(9)),
+                ..copies(&[2])
+            };
+            assert_eq!(crashed.is_cut_off(&context), is_excused);
+            let mut lost = copies(&[1, 2]);
+            lost.note_declared_lost(&context, 1);
+            lost.note_declared_lost(&context, 2);
+            assert_eq!(lost.is_cut_off(&context), is_excused);
+        }
     }
 }

@@ -1,10 +1,11 @@
 //! The admin gRPC client. It fetches all pages of a list, and turns gRPC status codes into readable
 //! errors.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use flotilla_config::files;
 use flotilla_node::api::admin::proto::admin_client::AdminClient;
 use flotilla_node::api::admin::{Challenge, Starting, TokenFile, proto};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -47,20 +48,20 @@ impl TlsFiles {
     fn config(&self) -> anyhow::Result<ClientTlsConfig> {
         let mut config = ClientTlsConfig::new();
         if let Some(authority) = &self.ca_file {
-            config = config.ca_certificate(Certificate::from_pem(read(authority)?));
+            config = config.ca_certificate(Certificate::from_pem(files::pem(authority)?));
         }
         if let (Some(certificate), Some(key)) = (&self.cert_file, &self.key_file) {
-            config = config.identity(Identity::from_pem(read(certificate)?, read(key)?));
+            files::identity(certificate, key)?;
+            config = config.identity(Identity::from_pem(
+                files::pem(certificate)?,
+                files::pem(key)?,
+            ));
         }
         if let Some(domain) = &self.domain {
             config = config.domain_name(domain);
         }
         Ok(config)
     }
-}
-
-fn read(path: &Path) -> anyhow::Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// The combined entries of all pages of a paginated admin response.

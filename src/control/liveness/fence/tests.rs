@@ -4,8 +4,7 @@ use flotilla_model::command::Command;
 
 use super::*;
 use crate::fixture::{World, table_with_replies_at, view};
-use crate::liveness::table::{GRACE, LivenessTable};
-use crate::pressure::CpuLimit;
+use crate::liveness::table::LivenessTable;
 
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 const LOST_AFTER: Duration = Duration::from_secs(10);
@@ -56,12 +55,11 @@ fn lease_stays_valid_when_the_leader_is_reachable_only_by_a_detour() {
 }
 
 #[test]
-fn lease_ends_before_the_leader_gives_up_and_within_a_freeze_despite_grace_periods() {
+fn lease_ends_before_the_leader_gives_up_and_within_a_freeze() {
     for lost_after in [LOST_AFTER, FAILURE_TIMEOUT * 4] {
         let start = Instant::now();
         let voters = BTreeSet::from([1, 2, 3, 4, 5].map(NodeId));
         let mut liveness = table_with_replies_at(start, [1, 3, 4, 5].map(NodeId));
-        liveness.cpu_limit = CpuLimit::Takeover;
         let world = World::new();
         let lease = Lease::new(start);
         let config = GuardConfig {
@@ -75,7 +73,6 @@ fn lease_ends_before_the_leader_gives_up_and_within_a_freeze_despite_grace_perio
         while lease.holds(at) {
             for node in [3, 4, 5].map(NodeId) {
                 liveness.record_reply(node, BootId(1), at, HealthFault::None, at);
-                liveness.begin_grace(node, at, GRACE);
             }
             guard.tick(&view(at, &liveness, &voters, &world.state));
             assert!(!lease.holds(at + FAILURE_TIMEOUT), "a freeze would end it");

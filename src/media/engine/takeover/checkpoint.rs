@@ -17,9 +17,6 @@ use crate::tick::{TICK, last_tick};
 /// client that keeps creating RTP streams.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// Interval while messages reach a client that keeps repeats. A new home repeats those after the last checkpoint.
-const INTERVAL_WITH_DELIVERIES: Duration = Duration::from_millis(250);
-
 impl Engine {
     /// Emits a takeover checkpoint now, if the peer connection is established.
     pub(crate) fn checkpoint(&mut self, now: Instant, id: PeerId) {
@@ -90,13 +87,6 @@ impl Engine {
 
     /// Emits a takeover checkpoint if it is due and the peer connection's state has changed.
     pub(crate) fn checkpoint_if_due(&mut self, now: Instant, id: PeerId) {
-        if let Some(peer) = self.peers.get_mut(&id)
-            && peer.negotiation.quirks().keeps_repeats
-            && let Some((at, made)) = peer.checkpoint.made
-            && made.delivered != peer.transport.progress().delivered
-        {
-            peer.checkpoint.due = peer.checkpoint.due.min(Some(at + INTERVAL_WITH_DELIVERIES));
-        }
         self.checkpoint_if_due_by(now, now, id);
     }
 

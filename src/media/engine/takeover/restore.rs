@@ -4,6 +4,7 @@
 //! `RestorePeer` restores media in both directions, with the same keys, m-lines and SSRCs.
 //! After the claim, `CreatePeer` with the same id restores the data channels.
 
+use std::collections::HashMap;
 use std::time::Instant;
 
 use flotilla_model::id::NodeId;
@@ -87,12 +88,12 @@ impl Engine {
         if proxy.is_some() {
             self.proxies.insert_restored(id, client);
         }
+        let streams = from.path.streams.iter();
+        let settings: HashMap<_, _> = streams.map(|sent| (&sent.track, sent.settings)).collect();
         let assigned = peer.negotiation.assigned();
         let assigned: Vec<_> = assigned
             .filter_map(|(track, stream)| {
-                let mut streams = from.path.streams.iter();
-                let sent = streams.find(|sent| sent.track == *track)?;
-                Some((track.clone(), stream.to_owned(), sent.settings))
+                Some((track.clone(), stream.to_owned(), *settings.get(track)?))
             })
             .collect();
         tracing::info!(
@@ -146,7 +147,8 @@ impl Engine {
         peer.described.repeat();
 
         peer.negotiation.set_quirks(params.quirks);
-        peer.transport.restore_log(now, &restore.logs);
+        peer.transport
+            .restore_log(now, &restore.logs, &restore.sent);
         peer.transport
             .restore_channels(&restore.channels, restore.sequence);
         peer.transport.resume_channels(now);

@@ -22,6 +22,8 @@ use crate::peer::snapshot::{PathSnapshot, SRTP_INDEX_SKIP, SentStream};
 const CREDIT_MIN: u64 = SRTP_INDEX_SKIP / 4;
 /// How long the engine waits for credit before it does so.
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many packets a connection may send until its audio streams are compared with the last checkpoint.
+const UNCOMPARED_MAX: u64 = SRTP_INDEX_SKIP / 8;
 
 /// A connection's standbys, and what the last checkpoint told them.
 #[derive(Default)]
@@ -32,6 +34,8 @@ pub(crate) struct StandbyState {
     /// The ICE session, without streams.
     path: Option<PathSnapshot>,
     streams: Vec<SentStream>,
+    /// The connection's packet count when all streams were last compared with `streams`.
+    compared: u64,
     /// When the oldest checkpoint without a grant was made.
     awaits_credit: Option<Instant>,
     /// Whether the streams get SSRCs that no checkpoint names, and thus need no credit.
@@ -160,21 +164,40 @@ impl Engine {
     }
 
     /// Whether the standby needs another checkpoint to continue the connection's media.
-    pub(super) fn is_standby_behind(&self, now: Instant, id: PeerId) -> bool {
-        let Some((peer, state)) = self
-            .peers
-            .get(&id)
-            .and_then(|peer| Some((peer, peer.standby.as_ref()?)))
-        else {
+    pub(super) fn is_standby_behind(&mut self, now: Instant, id: PeerId) -> bool {
+        let Some(peer) = self.peers.get_mut(&id) else {
             return false;
         };
-        let streams = peer.sent_streams(now, id, &self.router);
+        let sent = peer.transport.progress().sent;
+        let Some(state) = &mut peer.standby else {
+            return false;
+        };
+        // Audio has no counter but its index, and the connection's total bounds that.
+        let video = (sent.wrapping_sub(state.compared) < UNCOMPARED_MAX)
+            .then(|| self.router.sent_video_if_settled(now, id))
+            .flatten();
+        if video.is_none() {
+            state.compared = sent;
+        }
+        let Some(state) = &peer.standby else {
+            return false;
+        };
+        let streams = match video {
+            Some(video) => peer.with_indices(video),
+            None => {
+                let all = peer.sent_streams(now, id, &self.router);
+                if all.len() != state.streams.len() {
+                    return true;
+                }
+                all
+            }
+        };
+        let mut known = state.streams.iter();
         peer.standby_path() != state.path
-            || streams.len() != state.streams.len()
-            || streams
-                .iter()
-                .zip(&state.streams)
-                .any(|(stream, before)| !stream.is_close_to(before))
+            || streams.iter().any(|stream| {
+                let before = known.find(|before| before.ssrc == stream.ssrc);
+                before.is_none_or(|before| !stream.is_close_to(before))
+            })
     }
 
     /// Returns the path and the send credit of a checkpoint.

@@ -235,6 +235,30 @@ fn rtp_pauses_without_send_credit_if_the_client_does_not_renegotiate() {
 }
 
 #[test]
+fn speaker_among_many_tracks_gets_more_send_credit() {
+    let mut call = Call::with_standby(Protocol::V0);
+    for number in 0..20 {
+        let mut track = replicated(&call.world, "TR_AM");
+        track.sid = format!("TR_{number}").as_str().into();
+        call.world.command(0, Command::DescribeTrack { track });
+        call.world.subscribe(call.bob, &format!("TR_{number}"));
+    }
+    call.world.run(Duration::from_secs(2));
+    let (description, _) = call.world.answer(call.bob);
+    assert!(description.sections.len() > 20);
+    call.play(0..60);
+    call.grant_credit(0);
+
+    let end = SRTP_INDEX_SKIP as u16 + 2_000;
+    for start in (60..end).step_by(100) {
+        call.speak(start..start + 100);
+        call.grant_credit(0);
+    }
+    let heard = call.audio_timestamps().count();
+    assert!(heard >= usize::from(end) - 60, "{heard} packets");
+}
+
+#[test]
 fn local_standby_stays_below_the_indices_of_a_restore_in_the_backup_region() {
     let far = flotilla_model::fixture::node(9);
     let remote = Standby {

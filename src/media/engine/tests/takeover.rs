@@ -190,6 +190,15 @@ impl Call {
         }
     }
 
+    /// Like [`Self::play`], but without video.
+    pub(super) fn speak(&mut self, frames: std::ops::Range<u16>) {
+        for number in frames {
+            let packet = adapt(self.protocol, &audio(number), self.sends_mid_and_rid);
+            self.world.send_rtp(self.alice, &packet);
+            self.world.run(Duration::from_millis(20));
+        }
+    }
+
     fn restore(&self, client: usize, with_keys: bool) -> Restore {
         let descriptions = self.world.clients[client].agreed.clone();
         let is_v0_publisher = client == self.alice && self.protocol == Protocol::V0;
@@ -208,6 +217,7 @@ impl Call {
             },
             sequence: 0,
             logs: Vec::new(),
+            sent: Vec::new(),
         }
     }
 
@@ -272,6 +282,7 @@ impl Call {
                 channel: Channel::Reliable,
                 payload: message.clone().into(),
                 share: None,
+                tracking: None,
             };
             self.world.command(engine, down);
         }
@@ -368,6 +379,7 @@ fn a_call_continues(protocol: Protocol, with_keys: bool) {
         channel: Channel::Reliable,
         payload: bytes::Bytes::from_static(b"\xffearly"),
         share: None,
+        tracking: None,
     };
     call.world.command(1, early);
     call.world.run(CONNECT_TIME);
@@ -746,6 +758,7 @@ fn takeover_rejects_invalid_sdp_and_another_sessions_keys() {
         channels: Vec::new(),
         sequence: 0,
         logs: Vec::new(),
+        sent: Vec::new(),
     };
     call.world.take_over(call.bob, 1, PeerRole::Single, restore);
     let sdp = call.world.clients[call.bob].description(captures::PY_V1_JOIN);
@@ -811,6 +824,7 @@ proptest! {
             descriptions: Some((offer.into(), answer.into())),
             channels: channels.into_iter().zip(streams).collect(),
             sequence: 0, logs: Vec::new(),
+ sent: Vec::new(),
         };
         let mut world = World::new(1);
         for (index, role) in [PeerRole::Subscriber, PeerRole::Single, PeerRole::Publisher]

@@ -1,6 +1,6 @@
 //! Applies each subscriber's bandwidth estimate to its video subscriptions, and sends its probes.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault};
 use std::time::{Duration, Instant};
 
 use flotilla_model::track::{Kind, Quality};
@@ -9,7 +9,6 @@ use smallvec::SmallVec;
 
 use crate::bwe::allocator::{ALL_FRAMES, Budget, Demand, Mode, VideoLayer, allocate};
 use crate::bwe::{Estimator, Usage};
-use crate::codec::Codec;
 use crate::event::Event;
 use crate::forward::numbering::NumberingSink;
 use crate::forward::peer::Peer;
@@ -18,7 +17,7 @@ use crate::forward::select::{LAYERS_MAX, choose};
 use crate::forward::subscription::{NO_LAYER, Subscription};
 use crate::forward::track::{Track, quality_of};
 use crate::id::PeerId;
-use crate::parameters::SendSection;
+use crate::index::IdHasher;
 use crate::peer::snapshot::BandwidthSnapshot;
 use crate::receive::rates::Rate;
 use crate::wire::Wire;
@@ -78,11 +77,11 @@ impl Router {
     pub(super) fn allocate_due(&mut self, now: Instant, is_periodic: bool) {
         let mut due = std::mem::take(&mut self.unallocated);
         if is_periodic {
-            let receivers = self
-                .peers
-                .iter()
-                .filter(|(_, peer)| peer.estimator.is_some());
-            due.extend(receivers.map(|(id, _)| *id));
+            for (id, peer) in &mut self.peers {
+                if peer.estimator.is_some() && peer.take_allocation_turn() {
+                    due.insert(*id);
+                }
+            }
         }
         for id in due.drain() {
             self.allocate(now, id);
@@ -99,40 +98,43 @@ impl Router {
             return;
         };
         let mut usage = Usage::default();
+        for slot in (peer.slots.iter()).filter(|slot| slot.kind == Kind::Audio && slot.is_enabled) {
+            if let Some(key) = self.by_hash.get(&slot.hash) {
+                usage.audio += audio_bps(&self.tracks[*key], slot.is_red, peer.redundancy.is_on());
+            }
+        }
         let mut demands = SmallVec::<Demand, 2>::new();
-        for section in &peer.sections {
-            let Some(&key) = self.by_sid.get(&section.track) else {
+        let mut indices = SmallVec::<(usize, usize), 2>::new();
+        let is_stalled = peer.stall.is_active(now);
+        for slot in peer.slots.iter().filter(|slot| slot.kind == Kind::Video) {
+            let Some((key, index)) = slot.locate(id, &self.by_hash, &self.tracks) else {
                 continue;
             };
             let track = &mut self.tracks[key];
-            let Ok(index) = track.find_subscription(id) else {
-                continue;
-            };
-            if section.kind == Kind::Video {
-                track.subscriptions[index].set_stalled(peer.stall.is_active(now));
-                track.subscriptions[index].cold.has_lowest_layer =
-                    self.has_lowest_layers && !peer.is_recorder;
+            if is_stalled != track.subscriptions[index].is_stalled() {
+                track.subscriptions[index].set_stalled(is_stalled);
+                track.unsettle(id);
             }
+            track.subscriptions[index].cold.has_lowest_layer =
+                self.has_lowest_layers && !peer.is_recorder;
             let subscription = &track.subscriptions[index];
-            match section.kind {
-                _ if !subscription.settings.enabled => {}
-                Kind::Audio => usage.audio += audio_bps(track, section, peer.redundancy.is_on()),
-                Kind::Video => {
-                    let is_measured = track.layers.iter().any(|layer| layer.rates().is_some());
-                    let hash = BuildHasherDefault::<DefaultHasher>::new();
-                    usage.demands ^= hash.hash_one((
-                        key,
-                        subscription.settings,
-                        is_measured,
-                        track.is_muted,
-                        self.has_lowest_layers,
-                    ));
-                    let demand = demand(key, track, subscription);
-                    if subscription.cold.has_restored_layer {
-                        usage.restored += demand.as_ref().map_or(0, Demand::bps);
-                    }
-                    demands.extend(demand);
+            if !subscription.settings.enabled {
+                continue;
+            }
+            let is_measured = track.layers.iter().any(|layer| layer.rates().is_some());
+            usage.demands ^= BuildHasherDefault::<IdHasher>::new().hash_one((
+                key,
+                subscription.settings,
+                is_measured,
+                track.is_muted,
+                self.has_lowest_layers,
+            ));
+            if let Some(demand) = demand(indices.len(), track, subscription) {
+                if subscription.cold.has_restored_layer {
+                    usage.restored += demand.bps();
                 }
+                indices.push((key, index));
+                demands.push(demand);
             }
         }
         let total = |demands: &[Demand]| usage.audio + demands.iter().map(Demand::bps).sum::<u64>();
@@ -160,13 +162,10 @@ impl Router {
         }
         peer.quality.missing_layers = demands.iter().map(missing_layers).max().unwrap_or(0);
         for demand in &demands {
-            self.events.extend(apply(
-                now,
-                &mut self.tracks[demand.track],
-                id,
-                demand,
-                budget,
-            ));
+            let (key, index) = indices[demand.track];
+            let track = &mut self.tracks[key];
+            self.events
+                .extend(apply(now, (track, index), demand, budget));
         }
     }
 
@@ -178,7 +177,7 @@ impl Router {
             };
             let numbered = peer
                 .sections
-                .iter()
+                .values()
                 .filter(|section| section.extensions.twcc.is_some());
             let found = numbered
                 .filter_map(|section| self.by_sid.get(&section.track))
@@ -210,7 +209,7 @@ impl Router {
 }
 
 /// Returns the rate of an audio track on the subscriber's link, in bits per second.
-fn audio_bps(track: &Track, section: &SendSection, has_copies: bool) -> u64 {
+fn audio_bps(track: &Track, is_red: bool, has_copies: bool) -> u64 {
     let rates = track.layers.first().and_then(|layer| layer.rates());
     let Some([.., all]) = rates else {
         return 0;
@@ -219,7 +218,6 @@ fn audio_bps(track: &Track, section: &SendSection, has_copies: bool) -> u64 {
         return 0;
     }
     // RED sends each payload twice.
-    let is_red = Codec::from_mime(&section.mime) == Codec::Red;
     let bps = all.bitrate.0 + if is_red { all.payload_bps() } else { 0 };
     match (has_copies, is_red) {
         (false, _) => bps,
@@ -283,12 +281,11 @@ fn missing_layers(demand: &Demand) -> u8 {
 /// Passes an allocation to its subscription. Returns the event for a pause or its end.
 fn apply(
     now: Instant,
-    track: &mut Track,
-    peer: PeerId,
+    (track, index): (&mut Track, usize),
     demand: &Demand,
     budget: Budget,
 ) -> Option<Event> {
-    let index = track.find_subscription(peer).ok()?;
+    let peer = track.subscriptions[index].peer;
     let own = track.layers_of(track.subscriptions[index].role);
     let subscription = &mut track.subscriptions[index];
     let mut layer = demand.layer();
@@ -298,6 +295,7 @@ fn apply(
         // Without a limit, a layer that the publisher starts is taken at its first key frame.
         layer.spatial = Quality::High as u8;
     }
+    let mut is_changed = subscription.allocated != layer;
     let was_paused = std::mem::replace(&mut subscription.allocated, layer).is_none();
     let current = Some(subscription.layer()).filter(|current| *current != NO_LAYER);
     let current = current.map(|current| current % LAYERS_MAX as u8);
@@ -306,11 +304,15 @@ fn apply(
     {
         // The former layer would keep the queue full, and a full queue would drop the key frame.
         subscription.abandon_layer(now + queue.clamp(DRAIN_MIN, DRAIN_MAX));
+        is_changed = true;
         if let Some(next) =
             layer.and_then(|layer| track.layers[own].get_mut(usize::from(layer.spatial)))
         {
             next.stream.key_frames.mark_urgent();
         }
+    }
+    if is_changed {
+        track.unsettle(peer);
     }
     (was_paused != layer.is_none()).then(|| Event::StreamState {
         peer,

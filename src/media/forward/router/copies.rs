@@ -46,7 +46,7 @@ impl Router {
                 return false;
             }
             *due = now + DISTANCE;
-            for section in peer.sections.iter().filter(|one| one.kind == Kind::Audio) {
+            for section in peer.sections.values().filter(|one| one.kind == Kind::Audio) {
                 if let Some(track) = self
                     .by_sid
                     .get(&section.track)

@@ -111,13 +111,16 @@ impl Router {
         let Some((key, stream)) = self.published_stream(peer, ssrc) else {
             return;
         };
-        stream.clock = Some(SenderClock {
+        let before = stream.clock.replace(SenderClock {
             ntp: info.ntp,
             rtp: info.rtp,
             at: now,
         });
         stream.reception.sender_reported(now, info.ntp);
         stream.reception.compare_count(info.packets);
+        if before.is_none() {
+            self.tracks[key].report_soon(now);
+        }
         for outbound in &mut self.tracks[key].outbound {
             outbound.status_at = now;
         }
@@ -186,6 +189,7 @@ impl Router {
             } else {
                 layer.stream.key_frames.request();
             }
+            track.unsettle(peer);
             self.timers.run_soon();
         }
     }

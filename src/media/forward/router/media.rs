@@ -305,7 +305,7 @@ impl Router {
         let track = &mut self.tracks[key];
         if track.svc.as_ref().map(|svc| svc.active()) != active {
             track.select(now);
-            self.timers.run_soon();
+            self.timers.select_soon(track);
         }
         Ok(accepted.round_trip)
     }
@@ -339,7 +339,7 @@ impl Router {
             // Run layer selection immediately, so that subscribers do not miss a key frame at the
             // start of a newly active layer.
             track.select(now);
-            self.timers.run_soon();
+            self.timers.select_soon(track);
         }
         let mut context = FanOutContext {
             now,

@@ -8,8 +8,8 @@ use std::time::Instant;
 use flotilla_model::media::{ConnectionQuality, PathEvent};
 use flotilla_model::track::{CodecRole, Kind, Quality};
 
-use crate::codec::Codec;
 use crate::event::Event;
+use crate::forward::peer::Reception;
 use crate::forward::quality::{layer_points, loss_points};
 use crate::forward::router::Router;
 use crate::forward::subscription::NO_LAYER;
@@ -27,31 +27,14 @@ impl Router {
 
     /// Runs once a second.
     pub(super) fn update_quality(&mut self, now: Instant) {
+        self.visit_subscriptions(now);
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_connected) {
-            let mut loss = 0;
-            let mut video_loss = 0;
-            let mut rtt = None;
-            let mut latest_rtt = None;
-            for section in &peer.sections {
-                let track = self
-                    .by_sid
-                    .get(&section.track)
-                    .map(|key| &mut self.tracks[*key]);
-                let subscription = track.and_then(|track| track.subscription_mut(*id));
-                let Some(subscription) = subscription.filter(|one| one.layer() != NO_LAYER) else {
-                    continue;
-                };
-                let reports = &subscription.cold.reports;
-                let has_red = Codec::from_mime(&section.mime) == Codec::Red;
-                peer.quality
-                    .observe(loss_points(section.kind, has_red, reports.fraction_lost()));
-                loss = loss.max(reports.fraction_lost());
-                rtt = rtt.max(reports.rtt());
-                latest_rtt = latest_rtt.into_iter().chain(reports.latest_rtt).min();
-                if section.kind == Kind::Video {
-                    video_loss = video_loss.max(reports.fraction_lost());
-                }
-            }
+            let Reception {
+                loss,
+                video_loss,
+                rtt,
+                latest_rtt,
+            } = std::mem::take(&mut peer.reception);
             peer.reported_rtt = latest_rtt.or(peer.reported_rtt);
             peer.has_reports = rtt.is_some();
             if let Some(estimator) = &mut peer.estimator {
@@ -85,10 +68,11 @@ impl Router {
                     .push_back(Event::ConnectionQuality { peer: *id, quality });
             }
         }
-        self.report_publisher_qualities(now);
     }
 
-    fn report_publisher_qualities(&mut self, now: Instant) {
+    /// Collects the receiver reports of the subscriptions that get media, and tells subscribers the quality of
+    /// their publishers.
+    fn visit_subscriptions(&mut self, now: Instant) {
         for (_, track) in &mut self.tracks {
             if let TrackSource::Local(peer) = track.source {
                 let own = self.peers.get(&peer).map(|peer| peer.quality.participant);
@@ -99,20 +83,37 @@ impl Router {
                         .for_each(|outbound| outbound.status_at = now);
                 }
             }
-            let Some(quality) = track.publisher_quality else {
+            let is_told = track.told_quality == track.publisher_quality;
+            if is_told && (track.is_muted || !track.is_started) {
                 continue;
-            };
-            for subscription in track
-                .subscriptions
-                .iter_mut()
-                .filter(|one| one.ssrc().is_some())
-            {
-                if subscription.cold.publisher_quality.replace(quality) != Some(quality) {
+            }
+            track.told_quality = track.publisher_quality;
+            for subscription in &mut track.subscriptions {
+                if let Some(quality) = track.publisher_quality
+                    && !is_told
+                    && subscription.ssrc().is_some()
+                    && subscription.cold.publisher_quality.replace(quality) != Some(quality)
+                {
                     self.events.push_back(Event::PublisherQuality {
                         peer: subscription.peer,
                         track: track.sid.clone(),
                         quality,
                     });
+                }
+                if subscription.layer() != NO_LAYER
+                    && let Some(peer) = self.peers.get_mut(&subscription.peer)
+                {
+                    let reports = &subscription.cold.reports;
+                    let lost = reports.fraction_lost();
+                    peer.quality
+                        .observe(loss_points(track.kind, subscription.has_red(), lost));
+                    let all = &mut peer.reception;
+                    all.loss = all.loss.max(lost);
+                    all.rtt = all.rtt.max(reports.rtt());
+                    all.latest_rtt = all.latest_rtt.into_iter().chain(reports.latest_rtt).min();
+                    if track.kind == Kind::Video {
+                        all.video_loss = all.video_loss.max(lost);
+                    }
                 }
             }
         }

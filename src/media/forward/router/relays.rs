@@ -270,7 +270,7 @@ impl Router {
                 }
             }
         }
-        self.timers.run_soon();
+        self.timers.request_soon(track);
     }
 
     /// Retransmits buffered packets in response to another node's NACK, subject to the
@@ -342,6 +342,7 @@ impl Router {
         if let Some(inbound) = &mut track.inbound
             && inbound.live.replace(status.live) != Some(status.live)
         {
+            track.is_changed = true;
             self.timers.run_soon();
         }
         if let Some(details) = status.details {
@@ -353,11 +354,14 @@ impl Router {
         if let Some(clock) = &status.clock
             && let Some(layer) = track.layers.get_mut(usize::from(clock.layer))
         {
-            layer.stream.clock = Some(SenderClock {
+            let before = layer.stream.clock.replace(SenderClock {
                 ntp: clock.ntp,
                 rtp: clock.rtp,
                 at: now.checked_sub(clock.age + rtt / 2).unwrap_or(now),
             });
+            if before.is_none() {
+                track.report_soon(now);
+            }
             for outbound in &mut track.outbound {
                 outbound.status_at = now;
             }
@@ -398,6 +402,7 @@ impl Router {
                 if outbound.node == node {
                     outbound.stop();
                     outbound.status_at = now;
+                    track.is_changed = true;
                 }
             }
             if track.source == TrackSource::Relay(node) {

@@ -1,8 +1,9 @@
 //! The router's periodic work: layer selection, key frame requests, NACKs, RTCP reports, relay
 //! feedback and audio levels.
 //!
-//! Each periodic tick iterates over all tracks and peer connections. Packet loss, commands and
-//! requests can make the timers run before the next tick.
+//! Each periodic tick iterates over all tracks and peer connections, but visits only the subscriptions that
+//! have changed or wait for a layer. Packet loss, commands and requests can make the timers run before
+//! the next tick, for the changed tracks.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -97,6 +98,24 @@ impl Timers {
         self.is_urgent = true;
     }
 
+    /// Makes the timers select the layers of a track's subscriptions soon.
+    pub(super) fn select_soon(&mut self, track: &mut Track) {
+        track.is_changed = true;
+        self.run_soon();
+    }
+
+    /// Like [`Self::select_soon`], for one peer's subscription.
+    pub(super) fn settle_soon(&mut self, track: &mut Track, peer: PeerId) {
+        track.unsettle(peer);
+        self.run_soon();
+    }
+
+    /// Makes the timers tell a track's source soon what is needed.
+    pub(super) fn request_soon(&mut self, track: &mut Track) {
+        track.is_touched = true;
+        self.run_soon();
+    }
+
     pub(super) fn is_urgent(&self) -> bool {
         self.is_urgent
     }
@@ -162,10 +181,13 @@ impl Router {
             let is_periodic =
                 is_tick && take_due(&mut self.timers.allocation, now, ALLOCATION_INTERVAL);
             self.allocate_due(now, is_periodic);
-            self.select_all(now);
+            self.select_changed(now, is_tick);
             self.request_key_frames(now, wire);
             self.send_layer_requests(now, wire);
             self.send_statuses(now, wire);
+            for (_, track) in &mut self.tracks {
+                track.is_touched = false;
+            }
         }
         if is_tick {
             self.send_blanks(now, wire);
@@ -206,15 +228,19 @@ impl Router {
         }
     }
 
-    fn select_all(&mut self, now: Instant) {
+    fn select_changed(&mut self, now: Instant, is_tick: bool) {
         let mut has_small_ring = false;
         for (_, track) in &mut self.tracks {
+            if !(is_tick || track.is_changed || track.is_touched) {
+                continue;
+            }
             for outbound in &mut track.outbound {
                 let is_silent = outbound.last_request.is_some_and(|last_request| {
                     now.saturating_duration_since(last_request) > RELAY_TIMEOUT
                 });
                 if is_silent {
                     outbound.stop();
+                    track.is_touched = true;
                 }
             }
             let is_relayed = track.inbound.is_some();
@@ -228,7 +254,7 @@ impl Router {
                 stream.update_rates(now);
                 has_small_ring |= stream.check_ring(now);
             }
-            track.select(now);
+            track.select_changed(now);
             if track.is_catching_up {
                 self.timers.cache.get_or_insert(now);
             }
@@ -272,6 +298,7 @@ impl Router {
             let wire = &mut Numbering::new(now, track.kind, &mut self.peers, wire);
             track.is_catching_up =
                 track.send_cached(now, self.started_at, wire, &mut self.events) || is_relay_behind;
+            track.report_soon(now);
             if track.is_catching_up {
                 self.timers.cache = Some(now + PACING_INTERVAL);
             }
@@ -362,10 +389,14 @@ impl Router {
     /// Sends any Opus silence or padding packets that are due for subscribers of muted
     /// tracks.
     fn send_blanks<W: Wire>(&mut self, now: Instant, wire: &mut W) {
-        for (_, track) in self.tracks.iter_mut().filter(|(_, track)| track.is_muted) {
+        for (_, track) in &mut self.tracks {
+            if !std::mem::take(&mut track.has_blanks) || !track.is_muted {
+                continue;
+            }
             let wire = &mut Numbering::new(now, track.kind, &mut self.peers, wire);
             for subscription in &mut track.subscriptions {
-                subscription.send_blank(now, self.started_at, track.is_encrypted, wire);
+                track.has_blanks |=
+                    subscription.send_blank(now, self.started_at, track.is_encrypted, wire);
             }
         }
     }
@@ -585,7 +616,10 @@ fn poll_layer_request(
     track: &mut Track,
     fraction_lost: u8,
 ) -> Option<LayerRequest> {
-    if track.source != TrackSource::Relay(node) {
+    let is_due = now >= track.inbound.as_ref()?.request_at
+        || track.is_touched
+        || (track.layers.iter()).any(|layer| layer.stream.key_frames.is_pending());
+    if track.source != TrackSource::Relay(node) || !is_due {
         return None;
     }
     let needed = track.needed_layers();
@@ -593,6 +627,7 @@ fn poll_layer_request(
     let qualities = CodecRole::ALL.map(|role| track.highest_desired_quality(role) as u8);
     let is_started = track.is_started;
     let is_paused = needed == 0
+        && track.kind == Kind::Video
         && track
             .subscriptions
             .iter()

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Subscription;
+use super::{NO_LAYER, Subscription};
 use crate::forward::rewrite::SharedPacket;
 use crate::receive::ring::StoredPacket;
 use crate::receive::stream::Stream;
@@ -118,6 +118,37 @@ impl Subscription {
         };
         self.is_catching_up = true;
         self.cold.catch_up = Some(CatchUp::new(now, &first));
+        true
+    }
+
+    /// Pauses while the subscriber does not want the track, or has no bandwidth for it.
+    pub fn interrupt(&mut self) {
+        let has_played = self.cold.is_interrupted || self.layer != NO_LAYER;
+        self.pause();
+        self.cold.is_interrupted = has_played && self.is_ready;
+    }
+
+    /// Ends an interruption from the cache, if the source would send no key frame on request. Continues with the
+    /// next packet, or at a newer key frame. Returns whether it did.
+    pub fn continue_from_cache(&mut self, now: Instant, layer: u8, stream: &Stream) -> bool {
+        if self.layer != NO_LAYER || !self.cold.is_interrupted || !self.accepts(stream.codec) {
+            return false;
+        }
+        let Some(start) = self.cached_key_frame(now, stream, Duration::ZERO) else {
+            return false;
+        };
+        let is_same = self.segment.layer == layer && self.segment.generation == stream.generation;
+        if !is_same || start >= self.next {
+            return self.begin_catch_up(now, layer, stream, start);
+        }
+        // A relay may not have delivered the next packet yet.
+        let Some(last) = self.first_packet(stream, self.next - 1) else {
+            return false;
+        };
+        self.cold.catch_up = Some(CatchUp::new(now, last));
+        self.segment.first = self.next;
+        self.layer = layer;
+        self.is_catching_up = true;
         true
     }
 

@@ -11,7 +11,7 @@
 //!
 //! A source ignores PLIs if it is a WHIP publisher without transport-cc, or has left seven
 //! unanswered. Its limits are 12 s and about 6,000 packets, and a client that asks within 3 s gets
-//! the key frame again, at most twice. One publisher's rings grow by at most 24 MB, and a node
+//! the key frame again, at most twice. A subscription that was paused continues from the cache too. One publisher's rings grow by at most 24 MB, and a node
 //! spends at most 1 GiB on them. Beyond that, a new subscriber waits for the next key frame.
 
 use std::collections::VecDeque;

@@ -34,6 +34,7 @@ impl Track {
 
     /// Takes the backup codec from [`Self::codecs`]. Call it after they change.
     pub fn update_backup(&mut self) {
+        self.is_changed = true;
         self.backup = match &self.codecs[..] {
             [primary, backup, ..] if self.kind == Kind::Video && primary.mime != backup.mime => {
                 Some(Codec::from_mime(&backup.mime)).filter(|codec| codec.has_key_frames())
@@ -45,17 +46,16 @@ impl Track {
         }
     }
 
-    /// Gives each subscription the codec that it has negotiated.
-    pub(super) fn assign_codecs(&mut self) {
-        for subscription in &mut self.subscriptions {
-            let role = match self.backup {
-                Some(codec) if subscription.accepts(codec) => CodecRole::Backup,
-                _ => CodecRole::Primary,
-            };
-            if std::mem::replace(&mut subscription.role, role) != role {
-                subscription.pause();
-                subscription.target = NO_LAYER;
-            }
+    /// Gives the subscription at `index` the codec that it has negotiated.
+    pub(super) fn assign_codec(&mut self, index: usize) {
+        let subscription = &mut self.subscriptions[index];
+        let role = match self.backup {
+            Some(codec) if subscription.accepts(codec) => CodecRole::Backup,
+            _ => CodecRole::Primary,
+        };
+        if std::mem::replace(&mut subscription.role, role) != role {
+            subscription.pause();
+            subscription.target = NO_LAYER;
         }
     }
 }

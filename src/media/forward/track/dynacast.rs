@@ -79,10 +79,14 @@ impl Track {
         let subscriptions = self.subscriptions.iter();
         let local = subscriptions.filter(|one| one.settings.enabled && one.role == role);
         let remote = self.outbound.iter().map(|one| one.qualities[role as usize]);
-        local
-            .map(|one| one.requested())
-            .chain(remote)
-            .fold(Quality::Off, better)
+        let mut best = Quality::Off;
+        for quality in remote.chain(local.map(|one| one.requested())) {
+            best = better(best, quality);
+            if best == Quality::High {
+                break;
+            }
+        }
+        best
     }
 
     /// Notifies a local publisher when the highest quality that subscribers request changes.
@@ -92,6 +96,9 @@ impl Track {
             return;
         };
         for role in CodecRole::ALL {
+            if !self.is_touched && self.wanted[role as usize].lower_at.is_none() {
+                continue;
+            }
             let quality = self.highest_desired_quality(role);
             if self.wanted[role as usize].update(now, quality) {
                 events.push_back(Event::QualityWanted {

@@ -71,7 +71,8 @@ impl Track {
         !layer.is_live && layer.liveness.returned_at.is_none()
     }
 
-    pub(super) fn update_live(&mut self, now: Instant) {
+    /// Updates which layers the source sends.
+    pub fn update_live(&mut self, now: Instant) {
         if let Some(live) = self.inbound.as_ref().and_then(|inbound| inbound.live) {
             for (index, layer) in self.layers.iter_mut().enumerate() {
                 layer.is_live = live & 1 << index != 0;

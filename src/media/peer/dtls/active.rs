@@ -8,28 +8,25 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
-use rtc_dtls::cipher_suite::CipherSuite;
 use rtc_dtls::endpoint::Endpoint;
 use rtc_shared::TransportProtocol;
 
 use super::certificate::check_key_size;
-use super::record::{self, ContentType};
+use super::record;
 use super::{
     Dtls, DtlsEvent, DtlsSnapshot, Fingerprint, HANDSHAKE_TIMEOUT, PEER, Phase, WRONG_FINGERPRINT,
-    endpoint_for,
 };
 use crate::contain::contain;
 
-const FAILED: &str = "the DTLS handshake failed";
+pub(super) const FAILED: &str = "the DTLS handshake failed";
 
 /// The session from the node's Finished until the peer's.
 ///
-/// rtc-dtls sends no data during its handshake. So the node encrypts all records of that time itself, with one counter.
+/// rtc-dtls only reads the peer's Finished then. The node encrypts all its records itself, with one counter.
 pub(super) struct Unconfirmed {
-    session: DtlsSnapshot,
-    cipher: Box<dyn CipherSuite>,
+    pub(super) session: DtlsSnapshot,
     /// The node's Finished message in plaintext.
-    finished: Vec<u8>,
+    finished: Bytes,
 }
 
 impl Dtls {
@@ -67,13 +64,11 @@ impl Dtls {
         if self.fingerprint != Some(session.client()) {
             return Err(WRONG_FINGERPRINT);
         }
-        let cipher = |is_client| session.cipher(&self.certificate, is_client);
-        let plaintext = cipher(false).and_then(|mut peer| peer.decrypt(finished.bytes).ok());
-        self.unconfirmed = Some(Box::new(Unconfirmed {
-            cipher: cipher(true).ok_or(FAILED)?,
-            finished: plaintext.ok_or(FAILED)?.split_off(record::HEADER_LEN),
-            session,
-        }));
+        let mut peer = session.cipher(false).ok_or(FAILED)?;
+        let finished = peer.open(&finished).or(Err(FAILED))?;
+        self.cipher = Some(session.cipher(true).ok_or(FAILED)?);
+        self.sequence = session.sequence();
+        self.unconfirmed = Some(Box::new(Unconfirmed { session, finished }));
         self.events.push_back(DtlsEvent::KeysDerived);
         Ok(())
     }
@@ -88,26 +83,11 @@ impl Dtls {
         self.has_false_start && self.unconfirmed.is_some()
     }
 
-    /// Encrypts a record before the peer's Finished. Returns `None` at any other time.
-    pub(super) fn seal(&mut self, content: ContentType, payload: &[u8]) -> Option<Vec<u8>> {
-        let cipher = &mut self.unconfirmed.as_mut()?.cipher;
-        self.sequence += 1;
-        record::seal(cipher.as_mut(), content, self.sequence - 1, payload)
-    }
-
-    /// Ends the handshake once the peer has accepted the node's Finished. A new endpoint continues with the
-    /// next record number.
+    /// Ends the handshake once the peer has accepted the node's Finished.
     pub(in crate::peer) fn finish_active(&mut self, now: Instant) {
         self.flight.end();
-        let established = self.unconfirmed.take().and_then(|unconfirmed| {
-            let session = unconfirmed.session.at(self.sequence);
-            Some((
-                endpoint_for(now, &self.certificate, &session).ok()?,
-                session,
-            ))
-        });
-        match established {
-            Some((endpoint, session)) => self.establish(now, endpoint, session),
+        match self.unconfirmed.take() {
+            Some(unconfirmed) => self.establish(unconfirmed.session),
             None => self.fail(FAILED),
         }
         self.retry_early_records(now);

@@ -14,6 +14,7 @@ use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::RSAPublicKey;
 
 use super::SRTP_PROFILES;
+use super::cipher::SUITES;
 use super::provider::provider;
 
 pub(super) const INVALID_CERTIFICATE: &str = "the client sent no valid DTLS certificate";
@@ -197,10 +198,9 @@ impl Certificate {
         key.sign(SignatureScheme::EcdsaP256Sha256, message).ok()
     }
 
-    /// Returns the rtc-dtls configuration for the DTLS client role and for imported sessions.
+    /// Returns the rtc-dtls configuration for the DTLS client role.
     ///
-    /// With `is_gcm_only`, the peer cannot choose AES-CM for SRTP, which Chromium prefers. Nor can an
-    /// attacker choose a weaker cipher for the data of a False Start (RFC 7918 §5).
+    /// With `is_gcm_only`, the peer cannot choose AES-CM for SRTP, which Chromium prefers.
     pub(super) fn config(&self, is_gcm_only: bool) -> Arc<HandshakeConfig> {
         if is_gcm_only {
             self.gcm_config.clone()
@@ -224,8 +224,10 @@ impl Certificate {
                 "its key must be ECDSA on the curve P-256".to_owned(),
             ));
         }
-        let build = |builder: ConfigBuilder| {
-            builder
+        let build = |profiles: &[_]| {
+            ConfigBuilder::default()
+                .with_srtp_protection_profiles(profiles.to_vec())
+                .with_cipher_suites(SUITES.map(CipherSuiteId::from).to_vec())
                 .with_crypto_provider(provider.clone())
                 .with_certificates(vec![inner.clone()])
                 // Skip certificate chain validation, because the SDP fingerprint is verified after
@@ -240,16 +242,9 @@ impl Certificate {
                 .map(Arc::new)
                 .map_err(|error| CertificateError::Unusable(error.to_string()))
         };
-        let any = ConfigBuilder::default().with_srtp_protection_profiles(SRTP_PROFILES.to_vec());
-        let gcm = ConfigBuilder::default()
-            .with_srtp_protection_profiles(vec![SRTP_PROFILES[0]])
-            .with_cipher_suites(vec![
-                CipherSuiteId::Tls_Ecdhe_Ecdsa_With_Aes_128_Gcm_Sha256,
-                CipherSuiteId::Tls_Ecdhe_Rsa_With_Aes_128_Gcm_Sha256,
-            ]);
         Ok(Self {
-            config: build(any)?,
-            gcm_config: build(gcm)?,
+            config: build(&SRTP_PROFILES)?,
+            gcm_config: build(&SRTP_PROFILES[..1])?,
             fingerprint: Fingerprint::of(der),
             inner,
             provider,

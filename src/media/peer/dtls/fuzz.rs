@@ -24,7 +24,7 @@ pub fn check_handshake(edits: &[u8]) {
     let mut now = Instant::now();
     let [mut client, mut server] = [(); 2].map(|()| {
         let mut end = Dtls::new(certificate.clone());
-        end.set_fingerprint(now, certificate.fingerprint());
+        end.set_fingerprint(certificate.fingerprint());
         end
     });
     client.begin(now);
@@ -49,7 +49,7 @@ pub fn check_handshake(edits: &[u8]) {
     }
     if client.is_connected() && server.is_connected() {
         while client.poll_transmit().is_some() {}
-        client.send(now, b"data").expect("is connected");
+        client.send(b"data").expect("is connected");
         let _ = server.handle(now, &client.poll_transmit().expect("has a record"));
         assert!(matches!(server.poll_event(), Some(DtlsEvent::Data(data)) if data == "data"));
     } else {

@@ -7,24 +7,24 @@
 //! Certificate, ClientKeyExchange, CertificateVerify, Finished  ->
 //!     <-  Finished
 //! ```
-//! No other sequence is accepted. The result is a [`DtlsSnapshot`], which rtc-dtls imports as in a
-//! takeover. See `docs/adr/dtls.md`.
+//! No other sequence is accepted. The result is a [`DtlsSnapshot`] and its [`Cipher`].
+//! See `docs/adr/dtls.md`.
 
-use aws_lc_rs::tls_prf::{P_SHA256, Secret};
+use aws_lc_rs::tls_prf::Secret;
 use aws_lc_rs::{constant_time, digest};
 use bytes::Bytes;
 use rtc_crypto::{ActiveKeyExchange, KeyExchangeAlgorithm};
-use rtc_dtls::cipher_suite::CipherSuite;
 
 use super::certificate::{INVALID_CERTIFICATE, check_key_size, public_key};
+use super::cipher::{Cipher, SUITES, prf};
 use super::message::{self, ClientHello, parse_vector, take_u16, take_vector, vector};
 use super::provider::{ECDSA_SHA256, SCHEMES, is_signed};
-use super::record::{self, ContentType, Reassembly};
+use super::record::{self, ContentType, Reassembly, Record};
 use super::{Certificate, DtlsSnapshot, Fingerprint, SRTP_PROFILES};
 use crate::discard::Discard;
 
-/// `TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256`, which all WebRTC endpoints support (RFC 8827 §6.5).
-pub(super) const CIPHER_SUITE: u16 = 0xc02b;
+/// The suite for the node's ECDSA certificate.
+const CIPHER_SUITE: u16 = SUITES[0];
 /// Key exchange groups and their IANA identifiers, in order of preference.
 const GROUPS: [(u16, KeyExchangeAlgorithm); 3] = [
     (29, KeyExchangeAlgorithm::X25519),
@@ -77,7 +77,7 @@ struct ClientIdentity {
 struct Keys {
     client: Fingerprint,
     master_secret: Secret,
-    cipher: Box<dyn CipherSuite>,
+    cipher: Box<Cipher>,
     /// Reassembles the Finished message, from encrypted records only.
     reassembly: Reassembly,
 }
@@ -145,11 +145,7 @@ impl Passive {
     }
 
     /// Handles the client's next plaintext handshake message.
-    pub(super) fn handle_message(
-        &mut self,
-        certificate: &Certificate,
-        bytes: &[u8],
-    ) -> Result<(), Failure> {
+    pub(super) fn handle_message(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let body = |kind| message::body(kind, bytes).ok_or(UNEXPECTED);
         let previous_len = self.transcript.len();
         self.transcript.extend_from_slice(bytes);
@@ -168,10 +164,8 @@ impl Passive {
                     body(message::CERTIFICATE_VERIFY)?,
                     &self.transcript[..previous_len],
                 )?;
-                let secret = master_secret.as_ref();
-                let randoms = (&self.client_random[..], &self.server_random[..]);
-                let cipher = record::cipher(certificate, CIPHER_SUITE, secret, randoms, false)
-                    .ok_or(INTERNAL)?;
+                let randoms = (self.client_random, self.server_random);
+                let cipher = Cipher::new(master_secret.as_ref(), randoms, false).ok_or(INTERNAL)?;
                 Expected::Finished(Keys {
                     client: client.fingerprint,
                     master_secret,
@@ -188,10 +182,10 @@ impl Passive {
     fn master_secret(&self, premaster: &[u8]) -> Result<Secret, Failure> {
         if self.extended_master_secret {
             let hash = digest::digest(&digest::SHA256, &self.transcript);
-            prf(premaster, "extended master secret", hash.as_ref(), 48)
+            prf(premaster, "extended master secret", hash.as_ref(), 48).ok_or(INTERNAL)
         } else {
             let randoms = [self.client_random, self.server_random];
-            prf(premaster, "master secret", randoms.as_flattened(), 48)
+            prf(premaster, "master secret", randoms.as_flattened(), 48).ok_or(INTERNAL)
         }
     }
 
@@ -201,18 +195,19 @@ impl Passive {
     }
 
     /// Decrypts a handshake record. Returns the message for [`Self::finish`] once it is complete.
-    pub(super) fn decrypt(&mut self, record: &[u8]) -> Result<Option<Vec<u8>>, Discard> {
+    pub(super) fn decrypt(&mut self, record: &Record<'_>) -> Result<Option<Vec<u8>>, Discard> {
         let Expected::Finished(keys) = &mut self.expected else {
             return Err(Discard::DtlsRefused);
         };
-        let plaintext = keys.cipher.decrypt(record).or(Err(Discard::Malformed))?;
-        let payload = plaintext.get(record::HEADER_LEN..);
-        keys.reassembly.push(payload.ok_or(Discard::Malformed)?)?;
+        keys.reassembly.push(&keys.cipher.open(record)?)?;
         Ok(keys.reassembly.pop())
     }
 
-    /// Verifies the client's Finished. Returns the session and the datagram with the last flight.
-    pub(super) fn finish(&mut self, received: &[u8]) -> Result<(DtlsSnapshot, Bytes), Failure> {
+    /// Verifies the client's Finished. Returns the session, its cipher and the datagram with the last flight.
+    pub(super) fn finish(
+        &mut self,
+        received: &[u8],
+    ) -> Result<(DtlsSnapshot, Box<Cipher>, Bytes), Failure> {
         let Expected::Finished(mut keys) = std::mem::replace(&mut self.expected, Expected::Nothing)
         else {
             return Err(UNEXPECTED);
@@ -223,7 +218,7 @@ impl Passive {
             .or(Err("the client's DTLS Finished message is wrong"))?;
 
         let finished = self.append_finished(secret, "server finished", SERVER_FINISHED_SEQUENCE)?;
-        let sealed = record::seal(keys.cipher.as_mut(), ContentType::Handshake, 0, &finished);
+        let sealed = keys.cipher.seal(ContentType::Handshake, 0, &finished);
         let mut datagram = record::write(ContentType::ChangeCipherSpec, 0, &[1]);
         datagram.extend(sealed.ok_or(INTERNAL)?);
         let session = DtlsSnapshot::accepted(
@@ -232,7 +227,7 @@ impl Passive {
             self.srtp_profile,
             keys.client,
         );
-        Ok((session, datagram.into()))
+        Ok((session, keys.cipher, datagram.into()))
     }
 
     /// Computes a Finished message (RFC 5246 §7.4.9), and appends it to the transcript.
@@ -243,7 +238,7 @@ impl Passive {
         sequence: u16,
     ) -> Result<Vec<u8>, Failure> {
         let hash = digest::digest(&digest::SHA256, &self.transcript);
-        let verify_data = prf(secret, label, hash.as_ref(), 12)?;
+        let verify_data = prf(secret, label, hash.as_ref(), 12).ok_or(INTERNAL)?;
         let finished = message::write(message::FINISHED, sequence, verify_data.as_ref());
         self.transcript.extend_from_slice(&finished);
         Ok(finished)
@@ -289,13 +284,6 @@ fn certificate_request() -> Vec<u8> {
     .concat()
 }
 
-/// Derives `len` bytes with the TLS 1.2 pseudorandom function (RFC 5246 §5).
-fn prf(secret: &[u8], label: &str, seed: &[u8], len: usize) -> Result<Secret, Failure> {
-    Secret::new(&P_SHA256, secret)
-        .and_then(|secret| secret.derive(label.as_bytes(), seed, len))
-        .or(Err(INTERNAL))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -332,9 +320,14 @@ mod tests {
             }
         }
 
+        fn decrypt(&mut self) -> Result<Option<Vec<u8>>, Discard> {
+            let record = record::split(&self.encrypted_finished).next();
+            self.server.decrypt(&record.expect("is not empty")?)
+        }
+
         fn deliver(&mut self, order: &[usize]) -> Result<(), Failure> {
             let mut messages = order.iter().map(|index| &self.messages[*index]);
-            messages.try_for_each(|message| self.server.handle_message(&certificate(), message))
+            messages.try_for_each(|message| self.server.handle_message(message))
         }
     }
 
@@ -345,7 +338,7 @@ mod tests {
                 let order = &[number % 3, number / 3 % 3, number / 9][..len];
                 let mut started = Started::new();
                 assert_eq!(started.deliver(order).is_ok(), [0, 1, 2].starts_with(order));
-                let decrypted = started.server.decrypt(&started.encrypted_finished);
+                let decrypted = started.decrypt();
                 assert_eq!(decrypted.is_ok(), order == [0, 1, 2], "{order:?}");
             }
         }
@@ -373,7 +366,7 @@ mod tests {
         for flipped in [0, 1] {
             let mut started = Started::new();
             started.deliver(&[0, 1, 2]).expect("is valid");
-            let decrypted = started.server.decrypt(&started.encrypted_finished);
+            let decrypted = started.decrypt();
             let mut finished = decrypted.expect("decrypts").expect("is complete");
             finished[message::HEADER_LEN] ^= flipped;
             assert_eq!(started.server.finish(&finished).is_ok(), flipped == 0);

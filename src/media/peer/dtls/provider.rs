@@ -10,9 +10,9 @@ use p224::ecdsa::signature::hazmat::PrehashVerifier as _;
 use p224::ecdsa::{Signature, VerifyingKey};
 use rtc_crypto::providers::AwsLcRsProvider;
 use rtc_crypto::{
-    ActiveKeyExchange, AeadAlgorithm, AeadCipher, CbcAlgorithm, CbcCipher, CryptoAlgorithm,
-    CryptoError, HashAlgorithm, HmacAlgorithm, KeyExchangeAlgorithm, Mac, PublicKey, RTCCrypto,
-    RTCCryptoProvider, RTCRandom, SignatureScheme, SigningKey,
+    ActiveKeyExchange, AeadAlgorithm, AeadCipher, CryptoAlgorithm, CryptoError, HashAlgorithm,
+    HmacAlgorithm, KeyExchangeAlgorithm, Mac, PublicKey, RTCCrypto, RTCCryptoProvider, RTCRandom,
+    SignatureScheme, SigningKey,
 };
 
 /// Length of an uncompressed point of P-224, in bytes.
@@ -100,7 +100,7 @@ impl RTCCryptoProvider for Provider {
 
 type Outcome<T> = Result<T, CryptoError>;
 
-/// Omits the ciphers that only SRTP uses.
+/// Omits the ciphers that the node does not offer for DTLS.
 impl RTCCrypto for Provider {
     fn verify_signature(
         &self,
@@ -137,10 +137,6 @@ impl RTCCrypto for Provider {
 
     fn new_aead(&self, algorithm: AeadAlgorithm, key: &[u8]) -> Outcome<Box<dyn AeadCipher>> {
         self.0.crypto().new_aead(algorithm, key)
-    }
-
-    fn new_cbc(&self, algorithm: CbcAlgorithm, key: &[u8]) -> Outcome<Box<dyn CbcCipher>> {
-        self.0.crypto().new_cbc(algorithm, key)
     }
 
     fn start_key_exchange(

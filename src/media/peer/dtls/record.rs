@@ -4,10 +4,6 @@
 use std::collections::VecDeque;
 
 use super::message::{self, HEADER_LEN as HANDSHAKE_HEADER_LEN};
-use rtc_dtls::cipher_suite::{CipherSuite, cipher_suite_for_id};
-use rtc_dtls::record_layer::record_layer_header::RecordLayerHeader;
-
-use super::Certificate;
 use crate::discard::Discard;
 
 /// Length of a DTLS record header in bytes.
@@ -58,6 +54,7 @@ impl ContentType {
 pub(super) struct Record<'a> {
     pub(super) content: ContentType,
     pub(super) epoch: u16,
+    pub(super) sequence: u64,
     /// The whole encoded DTLS record, including its header.
     pub(super) bytes: &'a [u8],
     pub(super) payload: &'a [u8],
@@ -90,7 +87,21 @@ pub(super) fn split(datagram: &[u8]) -> impl Iterator<Item = Result<Record<'_>, 
 }
 
 fn split_first(datagram: &[u8]) -> Option<(Record<'_>, &[u8])> {
-    let &[content, major, minor, e0, e1, _, _, _, _, _, _, l0, l1] = datagram.first_chunk()?;
+    let &[
+        content,
+        major,
+        minor,
+        e0,
+        e1,
+        s0,
+        s1,
+        s2,
+        s3,
+        s4,
+        s5,
+        l0,
+        l1,
+    ] = datagram.first_chunk()?;
     // Accept DTLS 1.0 as well as 1.2, because the record of a first ClientHello may carry version
     // 1.0.
     if major != 0xfe || !matches!(minor, 0xfd | 0xff) {
@@ -101,6 +112,7 @@ fn split_first(datagram: &[u8]) -> Option<(Record<'_>, &[u8])> {
     let record = Record {
         content: ContentType::of(content)?,
         epoch: u16::from_be_bytes([e0, e1]),
+        sequence: u64::from_be_bytes([0, 0, s0, s1, s2, s3, s4, s5]),
         bytes,
         payload: bytes
             .get(HEADER_LEN..)
@@ -109,47 +121,18 @@ fn split_first(datagram: &[u8]) -> Option<(Record<'_>, &[u8])> {
     Some((record, after))
 }
 
+/// Encodes a record header. `number` has the epoch in its upper 16 bits, and the sequence number in the rest.
+pub(super) fn header(content: ContentType, number: u64, len: u16) -> [u8; HEADER_LEN] {
+    let mut header = [0; HEADER_LEN];
+    header[..3].copy_from_slice(&[content.number(), 0xfe, 0xfd]);
+    header[3..11].copy_from_slice(&number.to_be_bytes());
+    header[11..].copy_from_slice(&len.to_be_bytes());
+    header
+}
+
 /// Encodes a plaintext record. `payload` is at most [`MESSAGE_LEN_MAX`] plus a handshake header.
-/// `number` has the epoch in its upper 16 bits, and the sequence number in the rest.
 pub(super) fn write(content: ContentType, number: u64, payload: &[u8]) -> Vec<u8> {
-    let mut record = Vec::with_capacity(HEADER_LEN + payload.len());
-    record.extend_from_slice(&[content.number(), 0xfe, 0xfd]);
-    record.extend_from_slice(&number.to_be_bytes());
-    record.extend_from_slice(&(payload.len() as u16).to_be_bytes());
-    record.extend_from_slice(payload);
-    record
-}
-
-/// Derives the record cipher of the DTLS client or of the DTLS server. `suite` is an IANA identifier.
-pub(super) fn cipher(
-    certificate: &Certificate,
-    suite: u16,
-    master_secret: &[u8],
-    (client_random, server_random): (&[u8], &[u8]),
-    is_client: bool,
-) -> Option<Box<dyn CipherSuite>> {
-    let mut cipher = cipher_suite_for_id(suite.into()).ok()?;
-    let provider = certificate.provider();
-    let derived = cipher.init(
-        provider,
-        master_secret,
-        client_random,
-        server_random,
-        is_client,
-    );
-    derived.ok().and(Some(cipher))
-}
-
-/// Encodes and encrypts a record with the number `sequence` in epoch 1.
-pub(super) fn seal(
-    cipher: &mut dyn CipherSuite,
-    content: ContentType,
-    sequence: u64,
-    payload: &[u8],
-) -> Option<Vec<u8>> {
-    let plaintext = write(content, FIRST_ENCRYPTED + sequence, payload);
-    let header = RecordLayerHeader::unmarshal(&mut &plaintext[..]).ok()?;
-    cipher.encrypt(&header, &plaintext).ok()
+    [&header(content, number, payload.len() as u16), payload].concat()
 }
 
 /// Returns whether the first record of a datagram has epoch 0.

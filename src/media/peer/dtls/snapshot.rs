@@ -1,19 +1,19 @@
 //! A snapshot of an established DTLS session for takeover, about 200 bytes.
 //!
-//! rtc-dtls exports its state with rkyv. That state includes the client's whole certificate, and
-//! its sequence number cannot be set. This module therefore decodes the state into an identical
-//! struct and keeps only the needed fields. A test checks that both structs match.
+//! After a handshake in the client role, rtc-dtls exports the master secret only with its whole state, in rkyv.
+//! This module decodes that into an identical struct. The handshake tests fail if the two differ.
 
 use minicbor::{Decode, Encode};
 use rkyv::rancor;
-use rtc_dtls::cipher_suite::CipherSuite;
+use rtc_dtls::extension::extension_use_srtp::SrtpProtectionProfile;
 use zeroize::Zeroize;
 
-use super::passive::CIPHER_SUITE;
-use super::{Certificate, Fingerprint, record};
+use super::cipher::{Cipher, SUITES, prf};
+use super::{EXPORTER_LABEL, Fingerprint};
+use crate::peer::srtp::{self, Profile, SrtpReceiver, SrtpSender};
 
 /// Highest DTLS record sequence number, which has 48 bits (RFC 6347 §4.1).
-const SEQUENCE_MAX: u64 = (1 << 48) - 1;
+pub(super) const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 /// The size of each home's range of record sequence numbers: 19 days at 10,000 records a second.
 pub(super) const RECORDS_PER_HOME: u64 = 1 << 34;
 /// The size of each later home's range for Firefox, which fails at record number 90 × 2²⁸. It permits 104 moves.
@@ -63,7 +63,7 @@ impl std::fmt::Debug for DtlsSnapshot {
 }
 
 /// Mirror of the state that rtc-dtls serializes, with the same fields in the same order.
-#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+#[derive(rkyv::Archive, rkyv::Deserialize)]
 struct LibraryState {
     local_epoch: u16,
     remote_epoch: u16,
@@ -93,7 +93,7 @@ impl DtlsSnapshot {
         client: Fingerprint,
     ) -> Self {
         Self {
-            cipher_suite: CIPHER_SUITE,
+            cipher_suite: SUITES[0],
             srtp_profile: srtp_profile.unwrap_or(0),
             server_random,
             client_random,
@@ -111,69 +111,50 @@ impl DtlsSnapshot {
         aligned.extend_from_slice(exported);
         let state = rkyv::from_bytes::<LibraryState, rancor::Error>(&aligned).ok()?;
         aligned.as_mut_slice().zeroize();
-        if state.local_epoch != EPOCH || state.remote_epoch > EPOCH {
+        if !state.is_client || state.local_epoch != EPOCH || state.remote_epoch > EPOCH {
             return None;
         }
-        let (server_random, client_random) = if state.is_client {
-            (state.remote_random, state.local_random)
-        } else {
-            (state.local_random, state.remote_random)
-        };
         Some(Self {
             cipher_suite: state.cipher_suite_id,
             srtp_profile: state.srtp_protection_profile,
-            server_random,
-            client_random,
+            server_random: state.remote_random,
+            client_random: state.local_random,
             master_secret: state.master_secret.as_slice().try_into().ok()?,
             sequence: state.sequence_number,
             client: client.0,
-            is_active: state.is_client,
+            is_active: true,
             range_end: None,
         })
     }
 
-    /// Encodes the state for rtc-dtls to import. Returns `None` if record numbers are exhausted.
-    pub(super) fn write(&self) -> Option<rkyv::util::AlignedVec<16>> {
-        if self.sequence >= SEQUENCE_MAX {
+    /// Returns the record cipher of the DTLS client or of the DTLS server.
+    pub(super) fn cipher(&self, is_client: bool) -> Option<Box<Cipher>> {
+        if !SUITES.contains(&self.cipher_suite) {
             return None;
         }
-        let (local_random, remote_random) = if self.is_active() {
-            (self.client_random, self.server_random)
-        } else {
-            (self.server_random, self.client_random)
-        };
-        let state = LibraryState {
-            local_epoch: EPOCH,
-            remote_epoch: EPOCH,
-            local_random,
-            remote_random,
-            cipher_suite_id: self.cipher_suite,
-            master_secret: self.master_secret.to_vec(),
-            sequence_number: self.sequence,
-            srtp_protection_profile: self.srtp_profile,
-            peer_certificates: Vec::new(),
-            identity_hint: Vec::new(),
-            is_client: self.is_active(),
-        };
-        let mut bytes = rkyv::util::AlignedVec::new();
-        rkyv::api::high::to_bytes_in::<_, rancor::Error>(&state, &mut bytes).ok()?;
-        Some(bytes)
+        let randoms = (self.client_random, self.server_random);
+        Cipher::new(&self.master_secret, randoms, is_client)
     }
 
-    /// Returns the record cipher of the DTLS client or of the DTLS server.
-    pub(super) fn cipher(
-        &self,
-        certificate: &Certificate,
-        is_client: bool,
-    ) -> Option<Box<dyn CipherSuite>> {
-        let randoms = (&self.client_random[..], &self.server_random[..]);
-        record::cipher(
-            certificate,
-            self.cipher_suite,
+    /// Derives the SRTP contexts (RFC 5764 §4.2). Returns `None` if SRTP was not negotiated.
+    pub(super) fn srtp(&self) -> Option<(SrtpSender, SrtpReceiver)> {
+        let profile = match self.srtp_profile.into() {
+            SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm => Profile::Aes128Gcm,
+            SrtpProtectionProfile::Srtp_Aes128_Cm_Hmac_Sha1_80 => Profile::Aes128CmSha1_80,
+            _ => return None,
+        };
+        let seed = [self.client_random, self.server_random];
+        let material = prf(
             &self.master_secret,
-            randoms,
-            is_client,
-        )
+            EXPORTER_LABEL,
+            seed.as_flattened(),
+            profile.material_len(),
+        )?;
+        if self.is_active {
+            srtp::client_contexts(profile, material.as_ref())
+        } else {
+            srtp::server_contexts(profile, material.as_ref())
+        }
     }
 
     /// Returns whether the node is the DTLS client.
@@ -222,23 +203,6 @@ impl DtlsSnapshot {
 
     /// Returns the first sequence number of the next home's range.
     pub(super) fn range_end(&self) -> u64 {
-        self.range_end.unwrap_or(RECORDS_PER_HOME)
+        self.range_end.unwrap_or(RECORDS_PER_HOME).min(SEQUENCE_MAX)
     }
-}
-
-/// Returns the highest encrypted record number in an outgoing datagram, plus one.
-pub(super) fn sequence_after(datagram: &[u8]) -> Option<u64> {
-    const HEADER_LEN: usize = 13;
-    let mut rest = datagram;
-    let mut after = None;
-    while let Some((header, body)) = rest.split_first_chunk::<HEADER_LEN>() {
-        let &[_, _, _, e0, e1, s0, s1, s2, s3, s4, s5, l0, l1] = header;
-        if u16::from_be_bytes([e0, e1]) == EPOCH {
-            let sequence = u64::from_be_bytes([0, 0, s0, s1, s2, s3, s4, s5]);
-            after = after.max(Some(sequence + 1));
-        }
-        let len = usize::from(u16::from_be_bytes([l0, l1]));
-        rest = body.get(len..).unwrap_or_default();
-    }
-    after
 }

@@ -9,8 +9,10 @@ use rand_chacha::ChaCha8Rng;
 use rtc_crypto::RTCCryptoProvider;
 use rtc_crypto::providers::AwsLcRsProvider;
 use rtc_dtls::config::{ClientAuthType, ConfigBuilder, ExtendedMasterSecretType, HandshakeConfig};
+use rtc_shared::TransportProtocol;
 
 use super::*;
+use crate::peer::srtp::{self, Profile};
 
 const BOTH: [SrtpProtectionProfile; 2] = [
     // Chromium's order of preference.
@@ -79,6 +81,7 @@ impl Client {
             .with_extended_master_secret(ExtendedMasterSecretType::Require)
             .with_server_name("server".to_owned())
             .with_mtu(mtu)
+            .with_maximum_retransmit_number(1000)
             .with_client_auth(ClientAuthType::RequireAnyClientCert)
             .build(is_active, None)
             .expect("builds");
@@ -162,9 +165,9 @@ pub(super) fn certificate() -> Arc<Certificate> {
     CERTIFICATE.with(Clone::clone)
 }
 
-fn server(now: Instant, client: &Client) -> Dtls {
+fn server(client: &Client) -> Dtls {
     let mut server = Dtls::new(certificate());
-    server.set_fingerprint(now, client.fingerprint);
+    server.set_fingerprint(client.fingerprint);
     server
 }
 
@@ -272,7 +275,7 @@ impl Net {
 fn connected(profiles: &[SrtpProtectionProfile], mtu: usize) -> Net {
     let now = crate::test_epoch();
     let client = Client::new(now, profiles, mtu);
-    let server = server(now, &client);
+    let server = server(&client);
     let mut net = Net::new(now, client, server, 0.0, 1);
     net.connect().expect("connects");
     net
@@ -286,7 +289,7 @@ fn handshake_as_dtls_server_completes_despite_packet_loss() {
         for seed in 0..200 {
             let now = crate::test_epoch();
             let client = Client::new(now, &BOTH, 1200);
-            let server = server(now, &client);
+            let server = server(&client);
             let mut net = Net::new(now, client, server, f64::from(percent) / 100.0, seed);
             times.push(
                 net.connect()
@@ -308,7 +311,7 @@ fn handshake_as_dtls_server_completes_despite_packet_loss() {
 /// Starts a handshake in which the node is the DTLS client.
 fn start_active(now: Instant, mtu: usize, loss: f64, seed: u64) -> Net {
     let client = Client::passive(&BOTH, mtu);
-    let mut server = server(now, &client);
+    let mut server = server(&client);
     server.begin(now);
     assert!(server.is_active());
     Net::new(now, client, server, loss, seed)
@@ -361,18 +364,18 @@ fn handshake_as_dtls_client_derives_matching_srtp_keys() {
 fn dtls_client_session_is_restored_on_another_node() {
     let mut net = start_active(crate::test_epoch(), 1200, 0.0, 1);
     net.connect().expect("connects");
-    net.server.send(net.now, b"before").expect("connected");
+    net.server.send(b"before").expect("connected");
     let snapshot = net.server.export().expect("connected");
     net.settle();
     let encoded = minicbor::to_vec(&snapshot).expect("encodes");
     let snapshot = minicbor::decode(&encoded).expect("decodes");
-    net.server = Dtls::import(net.now, certificate(), &snapshot, 1 << 24).expect("imports");
+    net.server = Dtls::import(certificate(), &snapshot, 1 << 24).expect("imports");
     assert!(net.server.is_active());
     assert_eq!(
         net.server.export().expect("connected").client(),
         net.client.fingerprint
     );
-    net.server.send(net.now, b"after").expect("connected");
+    net.server.send(b"after").expect("connected");
     net.client.send(net.now, b"to the new one");
     net.settle();
     assert_eq!(net.client.data, ["before", "after"]);
@@ -454,7 +457,7 @@ fn fragmented_handshake_is_reassembled() {
 fn reordered_client_flight_needs_no_retransmission() {
     let now = crate::test_epoch();
     let mut client = Client::new(now, &BOTH, 100);
-    let mut server = server(now, &client);
+    let mut server = server(&client);
     for _ in 0..2 {
         while let Some(datagram) = client.out.pop_back() {
             server.handle(now, &datagram).expect("is valid");
@@ -472,7 +475,7 @@ fn handshake_takes_two_round_trips_on_slow_paths() {
     for delay in [50, 400, 3000].map(Duration::from_millis) {
         let now = crate::test_epoch();
         let client = Client::new(now, &BOTH, 1200);
-        let server = server(now, &client);
+        let server = server(&client);
         let mut net = Net::new(now, client, server, 0.0, 1);
         net.delay = delay;
         assert_eq!(net.connect(), Some(4 * delay));
@@ -484,9 +487,7 @@ fn application_data_is_delivered_in_both_directions() {
     let mut net = connected(&BOTH, 1200);
     for index in 0..100_u32 {
         net.client.send(net.now, &index.to_be_bytes());
-        net.server
-            .send(net.now, &index.to_be_bytes())
-            .expect("connected");
+        net.server.send(&index.to_be_bytes()).expect("connected");
     }
     net.settle();
     let received: Vec<_> = net
@@ -517,7 +518,7 @@ fn fingerprint_mismatch_fails_the_connection() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
     let mut server = Dtls::new(certificate());
-    server.set_fingerprint(now, Fingerprint([1; 32]));
+    server.set_fingerprint(Fingerprint([1; 32]));
     let mut net = Net::new(now, client, server, 0.0, 1);
     while net.failure().is_none() && net.step() {}
     assert_eq!(
@@ -543,7 +544,7 @@ fn application_data_is_buffered_until_the_sdp_fingerprint_is_set() {
     net.client.send(net.now, b"early");
     net.settle();
     assert!(!net.server.is_connected() && net.events.is_empty() && net.server.srtp().is_none());
-    net.server.set_fingerprint(net.now, fingerprint);
+    net.server.set_fingerprint(fingerprint);
     net.flush();
     assert!(net.server.is_connected());
     assert!(
@@ -555,13 +556,13 @@ fn application_data_is_buffered_until_the_sdp_fingerprint_is_set() {
 fn close_sends_an_alert_only_if_requested() {
     for alert in [true, false] {
         let mut net = connected(&BOTH, 1200);
-        net.server.close(net.now, alert);
+        net.server.close(alert);
         net.settle();
         while let Some((_, _, datagram)) = net.wire.pop_front() {
             net.client.handle(net.now, &datagram);
         }
         assert_eq!(net.client.closed, alert);
-        assert_eq!(net.server.send(net.now, b"x"), Err(Discard::NotConnected));
+        assert_eq!(net.server.send(b"x"), Err(Discard::NotConnected));
     }
     let mut net = connected(&BOTH, 1200);
     net.client.endpoint.close(net.now).expect("closes");
@@ -577,15 +578,11 @@ fn close_sends_an_alert_only_if_requested() {
 fn dtls_server_session_is_restored_on_another_node() {
     let mut net = connected(&BOTH, 1200);
     for _ in 0..10 {
-        net.server
-            .send(net.now, b"from the old one")
-            .expect("connected");
+        net.server.send(b"from the old one").expect("connected");
     }
     let snapshot = net.server.export().expect("connected");
     for _ in 0..100 {
-        net.server
-            .send(net.now, b"after the snapshot")
-            .expect("connected");
+        net.server.send(b"after the snapshot").expect("connected");
     }
     net.settle();
     let keys = |dtls: &Dtls| {
@@ -598,13 +595,11 @@ fn dtls_server_session_is_restored_on_another_node() {
     let before = keys(&net.server);
     // Skip far more record numbers than the previous home used.
     let skip = 1 << 24;
-    net.server = Dtls::import(net.now, certificate(), &snapshot, skip).expect("imports");
+    net.server = Dtls::import(certificate(), &snapshot, skip).expect("imports");
     assert_eq!(net.server.sequence(), snapshot.sequence() + u64::from(skip));
     assert_eq!(keys(&net.server), before);
     net.client.data.clear();
-    net.server
-        .send(net.now, b"from the new one")
-        .expect("connected");
+    net.server.send(b"from the new one").expect("connected");
     net.client.send(net.now, b"to the new one");
     net.settle();
     assert_eq!(net.client.data, ["from the new one"]);
@@ -617,46 +612,18 @@ fn dtls_server_session_is_restored_on_another_node() {
 }
 
 #[test]
-fn dtls_snapshot_equals_the_dtls_library_state_after_each_sent_record() {
-    let mut net = connected(&BOTH, 1200);
-    let exported = |net: &Net| {
-        let Phase::Connected(endpoint) = &net.server.phase else {
-            panic!("not connected");
-        };
-        let state = endpoint.get_connection_state(PEER).expect("connected");
-        let bytes = state.marshal_binary().expect("exports");
-        DtlsSnapshot::read(&bytes, net.client.fingerprint).expect("as mirrored")
-    };
-    for _ in 0..5 {
-        assert_eq!(net.server.export(), Some(exported(&net)));
-        net.server.send(net.now, b"one more").expect("connected");
-    }
-    // The snapshot round-trips through the library's format.
-    let snapshot = net.server.export().expect("connected");
-    let written = snapshot.write().expect("numbers are left");
-    let read = DtlsSnapshot::read(&written, net.client.fingerprint);
-    assert_eq!(read, Some(snapshot));
-}
-
-#[test]
 fn invalid_dtls_snapshot_is_rejected() {
-    let now = crate::test_epoch();
     let snapshot = connected(&BOTH, 1200).server.export().expect("connected");
-    let written = snapshot.write().expect("numbers are left");
-    let client = snapshot.client();
-    for len in 0..written.len() {
-        assert_eq!(DtlsSnapshot::read(&written[..len], client), None, "{len}");
-    }
     let encoded = minicbor::to_vec(&snapshot).expect("encodes");
     for at in 0..encoded.len() {
         let mut changed = encoded.clone();
         changed[at] ^= 0xff;
         if let Ok(changed) = minicbor::decode::<DtlsSnapshot>(&changed) {
-            let _ = Dtls::import(now, certificate(), &changed, 0);
+            let _ = Dtls::import(certificate(), &changed, 0);
         }
     }
     let used_up = snapshot.at((1 << 48) - 5);
-    let refused = Dtls::import(now, certificate(), &used_up, 1 << 24);
+    let refused = Dtls::import(certificate(), &used_up, 1 << 24);
     assert_eq!(refused.err(), Some(Discard::LimitReached));
 }
 
@@ -681,7 +648,7 @@ fn lost_last_flight_is_retransmitted() {
 fn retransmitted_flight_has_new_record_numbers() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
-    let mut server = server(now, &client);
+    let mut server = server(&client);
     server.handle(now, &client.out[0]).expect("a ClientHello");
     server.handle_timeout(now + flight::INTERVAL_MIN);
     let sent: Vec<_> = std::iter::from_fn(|| server.poll_transmit()).collect();
@@ -706,7 +673,7 @@ fn rsa_key_below_the_bound_is_refused_in_both_roles() {
             Endpoint::new(PEER, TransportProtocol::UDP, listening),
             fingerprint,
         );
-        let mut server = server(now, &client);
+        let mut server = server(&client);
         server.rsa_bits_min = bits_min;
         if is_active {
             client
@@ -738,8 +705,8 @@ fn connection_fails_before_it_uses_a_record_number_of_the_next_home() {
     let mut session = net.server.export().expect("connected");
     session.select_range(1, false);
     let end = 2 * snapshot::RECORDS_PER_HOME;
-    let mut home = Dtls::import(net.now, certificate(), &session.at(end - 5), 2).expect("imports");
-    while home.send(net.now, b"data").is_ok() {
+    let mut home = Dtls::import(certificate(), &session.at(end - 5), 2).expect("imports");
+    while home.send(b"data").is_ok() {
         assert!(home.sequence() < end);
     }
     assert_eq!(home.sequence(), end - 1);
@@ -750,7 +717,7 @@ fn connection_fails_before_it_uses_a_record_number_of_the_next_home() {
 fn stalled_handshake_times_out() {
     let now = crate::test_epoch();
     let client = Client::new(now, &BOTH, 1200);
-    let mut server = server(now, &client);
+    let mut server = server(&client);
     server.handle(now, &client.out[0]).expect("a ClientHello");
     let mut sent = 0;
     while let Some(deadline) = server.deadline() {
@@ -784,7 +751,7 @@ fn corrupted_handshakes_never_panic() {
     for round in 0..300_u64 {
         let now = crate::test_epoch();
         let client = Client::new(now, &BOTH, if round % 2 == 0 { 1200 } else { 120 });
-        let server = server(now, &client);
+        let server = server(&client);
         let mut net = Net::new(now, client, server, 0.05, round);
         for _ in 0..40 {
             if let Some((_, true, datagram)) = net.wire.front() {
@@ -832,7 +799,7 @@ proptest! {
         } else {
             let now = crate::test_epoch();
             let client = Client::new(now, &BOTH, 1200);
-            let mut server = server(now, &client);
+            let mut server = server(&client);
             let _ = server.handle(now, &datagram);
             let _ = server.handle(now, &client.out[0]);
             let _ = server.handle(now, &datagram);

@@ -8,6 +8,7 @@ use flotilla_model::media::OfferedSection;
 use flotilla_model::track::Kind;
 use rand::Rng;
 
+use super::pace::FEW_TRACKS;
 use super::publish::Receive;
 use super::{
     Due, Local, LocalDescription, Negotiation, NegotiationError, Remote, SECTIONS_TIMEOUT, Section,
@@ -273,6 +274,7 @@ impl Negotiation {
             self.sections
                 .push(at.map_or_else(new, |at| known.swap_remove(at)));
         }
+        self.index_sections();
     }
 
     /// Updates one media section from the client's SDP offer.
@@ -316,8 +318,8 @@ impl Negotiation {
             protocol: offered.protocol,
             first_format: offered
                 .formats
-                .into_iter()
-                .next()
+                .first()
+                .cloned()
                 .unwrap_or_else(|| "0".to_owned()),
             rejected,
             direction: offered.direction,
@@ -420,8 +422,7 @@ impl Negotiation {
             Slot::Bound(assignment) => Some(assignment),
             Slot::Free { .. } | Slot::Draining => None,
         };
-        let sent =
-            assignment.and_then(|a| self.subscriptions.iter().find(|sub| sub.track == a.track));
+        let sent = assignment.and_then(|a| self.subscriptions.get(&a.track));
         let source = assignment.map(|assignment| Source {
             msid: assignment.msid(),
             ssrc: assignment.ssrc,
@@ -465,6 +466,7 @@ impl Negotiation {
 
     /// Clears the pending request for more media sections if the client has now offered enough.
     fn fulfil_request(&mut self) {
+        self.unoffered = [0; 2];
         let audio = self.count_receiving_sections(Kind::Audio);
         let video = self.count_receiving_sections(Kind::Video);
         if self
@@ -492,21 +494,14 @@ impl Negotiation {
         }
         self.negotiate_at = None;
         let mut missing = [0_usize; 2];
-        let mut claimed = vec![false; self.sections.len()];
+        let mut free = self.free_sections();
+        let mut has_claimed = false;
         let mut is_pending = false;
         for sub in self.pending().filter(|sub| self.can_play(sub)) {
             is_pending = true;
-            let free = self
-                .sections
-                .iter()
-                .enumerate()
-                .position(|(index, section)| {
-                    !claimed[index]
-                        && matches!(section.slot, Slot::Free { .. })
-                        && section.can_carry(sub)
-                });
-            match free {
-                Some(index) => claimed[index] = true,
+            let fits = |(_, position): &(u64, usize)| self.sections[*position].can_carry(sub);
+            match free.iter().position(fits).and_then(|at| free.remove(at)) {
+                Some(_) => has_claimed = true,
                 None => missing[usize::from(sub.kind == Kind::Video)] += 1,
             }
         }
@@ -524,21 +519,27 @@ impl Negotiation {
         let video = missing[1].min(room - audio);
         if audio + video == 0
             && missing[0] + missing[1] > 0
-            && !claimed.contains(&true)
+            && !has_claimed
             && !self.is_draining()
             && !is_outdated
         {
             // The section limit is reached, so another offer would not help.
             return None;
         }
-        self.requested_sections_max = self
-            .requested_sections_max
-            .max(self.sections.len() + audio + video);
+        if self.subscriptions.len() > FEW_TRACKS {
+            self.pace.record(now, self.subscriptions.len());
+        }
         self.requested = Some(SectionRequest {
             audio_total: self.count_receiving_sections(Kind::Audio) + audio,
             video_total: self.count_receiving_sections(Kind::Video) + video,
             until: now + SECTIONS_TIMEOUT,
         });
+        let audio = audio.saturating_sub(self.unoffered[0]);
+        let video = video.saturating_sub(self.unoffered[1]);
+        self.unoffered = [self.unoffered[0] + audio, self.unoffered[1] + video];
+        // An offer that crossed a request makes a slow client add its sections twice.
+        self.requested_sections_max =
+            self.requested_sections_max.max(self.sections.len()) + audio + video;
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Some(Due::SectionsNeeded {
             audio: count(audio),

@@ -219,45 +219,42 @@ impl Negotiation {
     /// after each codec change.
     pub(super) fn check_codecs(&mut self, now: Instant) {
         for index in 0..self.subscriptions.len() {
-            let sub = &self.subscriptions[index];
-            if sub.formats.backup.is_some() && (!self.can_play(sub) || self.lacks_codec(sub)) {
-                self.subscriptions[index].format = sub.formats.backup;
-            }
-        }
-        for index in 0..self.sections.len() {
-            let section = &self.sections[index];
-            let subscription_on = self.subscription_on(section);
-            if subscription_on.is_some_and(|sub| !section.has_codec(sub.format)) {
-                self.sections[index].slot = Slot::Draining;
-                self.schedule_negotiation(now);
-            }
-        }
-        let unplayable: Vec<TrackSid> = self
-            .subscriptions
-            .iter()
-            .filter(|sub| !sub.refused && !self.can_play(sub))
-            .map(|sub| sub.track.clone())
-            .collect();
-        for track in unplayable {
-            self.reject_unsupported(now, &track);
+            self.check_codec(now, index);
         }
     }
 
-    /// Returns whether a subscription's media section does not support its codec.
-    fn lacks_codec(&self, sub: &Subscription) -> bool {
-        self.sections.iter().any(|section| {
-            matches!(&section.slot, Slot::Bound(assignment) if assignment.track == sub.track)
-                && !section.has_codec(sub.format)
-        })
+    /// Like [`Self::check_codecs`], for one track.
+    pub(super) fn check_codec_of(&mut self, now: Instant, track: &TrackSid) {
+        if let Some(index) = self.subscriptions.get_index_of(track) {
+            self.check_codec(now, index);
+        }
+    }
+
+    /// Checks the subscription at `index`.
+    fn check_codec(&mut self, now: Instant, index: usize) {
+        let position = self.position_of(&self.subscriptions[index].track);
+        let unfit = |sections: &[Section], sub: &Subscription| {
+            position.filter(|position| !sections[*position].has_codec(sub.format))
+        };
+        let sub = &self.subscriptions[index];
+        if sub.formats.backup.is_some()
+            && (!self.can_play(sub) || unfit(&self.sections, sub).is_some())
+        {
+            self.subscriptions[index].format = sub.formats.backup;
+        }
+        if let Some(position) = unfit(&self.sections, &self.subscriptions[index]) {
+            self.sections[position].slot = Slot::Draining;
+            self.schedule_negotiation(now);
+        }
+        let sub = &self.subscriptions[index];
+        if !sub.refused && !self.can_play(sub) {
+            self.reject_unsupported(now, &sub.track.clone());
+        }
     }
 
     /// Marks a subscription as rejected and queues one `CodecUnsupported` event.
     pub(super) fn reject_unsupported(&mut self, now: Instant, track: &TrackSid) {
-        if let Some(sub) = self
-            .subscriptions
-            .iter_mut()
-            .find(|sub| sub.track == *track)
-        {
+        if let Some(sub) = self.subscriptions.get_mut(track) {
             sub.refused = true;
             self.unsupported.push_back((now, track.clone()));
         }
@@ -287,9 +284,7 @@ impl Negotiation {
         let Slot::Bound(assignment) = &section.slot else {
             return None;
         };
-        self.subscriptions
-            .iter()
-            .find(|sub| sub.track == assignment.track)
+        self.subscriptions.get(&assignment.track)
     }
 }
 

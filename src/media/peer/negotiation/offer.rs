@@ -7,10 +7,11 @@ use flotilla_model::track::Kind;
 use rand::Rng;
 
 use super::{
-    ANSWER_TIMEOUT, DEBOUNCE, Local, LocalDescription, Negotiation, NegotiationError,
-    OFFER_INTERVAL_MIN, REUSE_DELAY, Section, Slot, remote,
+    ANSWER_TIMEOUT, DEBOUNCE, Local, LocalDescription, Negotiation, NegotiationError, Section,
+    Slot, remote,
 };
 use crate::id::PeerRole;
+use crate::index::IdSet;
 use crate::peer::sdp::{self, Direction, Media, Parsed, Setup, codec, extension};
 
 /// An offer that the client has not answered.
@@ -59,7 +60,6 @@ impl Negotiation {
         local: &Local<'_>,
         rng: &mut impl Rng,
     ) -> (u32, LocalDescription) {
-        self.reusable_at.retain(|(_, until)| *until > now);
         self.assign(rng);
         self.add_sections();
         self.assign(rng);
@@ -67,8 +67,9 @@ impl Negotiation {
         self.negotiate_at = None;
         // Delay the next offer only if this offer contains media. Otherwise the initial data-only
         // offer would delay the first tracks.
-        let has_tracks = self.sections.iter().any(|s| s.media.kind().is_some());
-        self.paced_until = has_tracks.then_some(now + OFFER_INTERVAL_MIN);
+        if self.sections.iter().any(|s| s.media.kind().is_some()) {
+            self.pace.record(now, self.subscriptions.len());
+        }
         let id = self.next_offer;
         // Skip 0, which clients treat as an absent id.
         self.next_offer = self.next_offer.checked_add(1).unwrap_or(1);
@@ -82,9 +83,16 @@ impl Negotiation {
     /// Adds an SDP media section for each subscription that lacks one, up to `sections_max`.
     fn add_sections(&mut self) {
         let kinds: Vec<Kind> = self.pending().map(|sub| sub.kind).collect();
-        for kind in kinds {
+        if kinds.is_empty() {
+            return;
+        }
+        // A previous home or its client may have chosen any mid.
+        let sections = self.sections.iter();
+        let taken: IdSet<usize> = sections.filter_map(|one| one.mid.parse().ok()).collect();
+        let mids = (self.sections.len()..).filter(|mid| !taken.contains(mid));
+        for (kind, mid) in kinds.into_iter().zip(mids) {
             if self.sections.len() < self.limits.sections_max {
-                let mid = self.fresh_mid();
+                let mid = mid.to_string();
                 let mut section = media_section(mid, kind);
                 self.limits.formats.restrict(&mut section.codecs);
                 if self.quirks.no_red {
@@ -93,15 +101,6 @@ impl Negotiation {
                 self.sections.push(section);
             }
         }
-    }
-
-    /// Returns the first unused numeric mid, starting at the next section index.
-    fn fresh_mid(&self) -> String {
-        let is_free = |mid: &String| self.sections.iter().all(|section| section.mid != *mid);
-        (self.sections.len()..)
-            .map(|number| number.to_string())
-            .find(is_free)
-            .expect("an unbounded range has an unused mid")
     }
 
     /// Applies the client's answer. An `id` of 0 matches any outstanding offer.
@@ -146,14 +145,8 @@ impl Negotiation {
         self.outstanding = None;
         for index in 0..self.sections.len() {
             let section = &self.sections[index];
-            let subscription_on = !matches!(section.slot, Slot::Free { .. });
             if let Some(theirs) = description.section(&section.mid, index) {
                 self.apply_answered_section(now, index, theirs);
-            }
-            let section = &self.sections[index];
-            if subscription_on && matches!(section.slot, Slot::Free { .. }) {
-                self.reusable_at
-                    .push((section.mid.clone(), now + REUSE_DELAY));
             }
         }
         self.record_missing_codecs();
@@ -195,11 +188,8 @@ impl Negotiation {
                 if section.rejected {
                     // The client supports none of the offered codecs.
                     self.reject_unsupported(now, &track);
-                } else {
-                    self.subscriptions
-                        .iter_mut()
-                        .filter(|sub| sub.track == track)
-                        .for_each(|sub| sub.refused = true);
+                } else if let Some(sub) = self.subscriptions.get_mut(&track) {
+                    sub.refused = true;
                 }
             }
             Slot::Draining => {
@@ -225,6 +215,7 @@ impl Negotiation {
         if self.role == PeerRole::Subscriber {
             self.outstanding = None;
             self.awaiting_resume = false;
+            self.pace.is_urgent = true;
             // An offer needs at least one section.
             if !self.sections.is_empty() {
                 self.negotiate_at = Some(now + DEBOUNCE);

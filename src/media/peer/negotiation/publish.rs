@@ -136,14 +136,12 @@ impl Receive {
         }
     }
 
-    pub(super) fn uses(&self, ssrc: u32) -> bool {
-        self.ssrcs
-            .iter()
-            .any(|pair| pair.ssrc == ssrc || pair.repair == Some(ssrc))
-            || self
-                .learned
-                .iter()
-                .any(|(_, media, repair)| *media == ssrc || *repair == ssrc)
+    /// Returns the SSRCs on which the client sends.
+    pub(super) fn ssrcs(&self) -> impl Iterator<Item = u32> {
+        let declared = self.ssrcs.iter().map(|pair| (pair.ssrc, pair.repair));
+        let learned = (self.learned.iter()).map(|(_, media, repair)| (*media, Some(*repair)));
+        let all = declared.chain(learned);
+        all.flat_map(|(media, repair)| repair.into_iter().chain([media]))
     }
 
     fn cid(&self) -> Option<&str> {

@@ -15,7 +15,7 @@ use flotilla_model::id::TrackSid;
 use flotilla_model::track::Kind;
 use rand::Rng;
 
-use super::{Assignment, Limits, Negotiation, NegotiationError, Section, Slot, remote};
+use super::{Limits, Negotiation, NegotiationError, Section, Slot, remote};
 use crate::id::PeerRole;
 use crate::peer::dtls::Fingerprint;
 use crate::peer::sdp::{self, Description, Direction, Media, Msid, Parsed, codec, extension};
@@ -51,6 +51,7 @@ impl Negotiation {
     ) -> Result<Self, NegotiationError> {
         let mut this = Self::new(now, role, limits, rng);
         this.reserved_ssrcs = used.to_vec();
+        this.collect_ssrcs();
         this.awaiting_resume = true;
         // This node does not know how many media sections the previous home asked the client to
         // add. Accept any number up to the limit.
@@ -100,9 +101,9 @@ impl Negotiation {
             Self::restore(now, role, limits, Some((offer, answer)), used, rng)?
         };
         this.remote = Some(remote);
-        for section in &mut this.sections {
-            if let Slot::Bound(assignment) = &mut section.slot
-                && let Some(stream) = streams.iter().find(|s| s.track == assignment.track)
+        for stream in streams {
+            if let Some(position) = this.position_of(&stream.track)
+                && let Slot::Bound(assignment) = &mut this.sections[position].slot
             {
                 assignment.ssrc = stream.ssrc;
                 assignment.rtx_ssrc = stream.repair_ssrc;
@@ -168,6 +169,7 @@ impl Negotiation {
         {
             return;
         }
+        self.collect_ssrcs();
         for (index, ours) in offer.sections.into_iter().enumerate().skip(known) {
             self.restore_offered_section(index, ours, rng);
         }
@@ -249,6 +251,7 @@ impl Negotiation {
         }
         check_answer(&offer, &answer)?;
         self.apply_offer(now, offer);
+        self.collect_ssrcs();
         for index in 0..self.sections.len() {
             let ours = answer.section(&self.sections[index].mid, index);
             if let Some(ours) = ours {
@@ -268,14 +271,6 @@ impl Negotiation {
         if sections.len() > self.limits.sections_max {
             return Err(NegotiationError::TooManySections(self.limits.sections_max));
         }
-        for (index, section) in sections.iter().enumerate() {
-            let is_repeated = sections[..index]
-                .iter()
-                .any(|other| other.mid == section.mid);
-            if is_repeated {
-                return Err(NegotiationError::SectionChanged(index));
-            }
-        }
         Ok(())
     }
 
@@ -290,18 +285,9 @@ impl Negotiation {
             .media
             .kind()
             .is_some_and(|kind| section.only_receives(kind));
-        if !fits || self.is_assigned(&track) {
-            return;
+        if fits && !self.is_assigned(&track) {
+            self.bind_section(index, track, msid.stream, rng);
         }
-        let ssrc = self.fresh_ssrc(rng);
-        let rtx_ssrc = self.fresh_ssrc(rng);
-        self.sections[index].slot = Slot::Bound(Assignment {
-            track,
-            stream: msid.stream,
-            ssrc,
-            rtx_ssrc,
-            is_negotiated: false,
-        });
     }
 
     /// Returns the kind (audio or video) of the media section that carried `track` before the
@@ -309,12 +295,7 @@ impl Negotiation {
     #[must_use]
     pub fn restored_kind(&self, track: &TrackSid) -> Option<Kind> {
         self.resubscribe_deadline?;
-        self.sections
-            .iter()
-            .find(|section| {
-                matches!(&section.slot, Slot::Bound(assignment) if assignment.track == *track)
-            })
-            .and_then(|section| section.media.kind())
+        self.sections[self.position_of(track)?].media.kind()
     }
 
     /// After a takeover, frees the media sections of tracks that were not resubscribed by
@@ -328,9 +309,7 @@ impl Negotiation {
         let mut is_released = false;
         for section in &mut self.sections {
             if let Slot::Bound(assignment) = &section.slot
-                && subscriptions
-                    .iter()
-                    .all(|sub| sub.track != assignment.track)
+                && !subscriptions.contains_key(&assignment.track)
             {
                 section.slot = Slot::Draining;
                 is_released = true;
@@ -380,8 +359,8 @@ fn offered_section(ours: sdp::Section) -> Section {
         protocol: ours.protocol,
         first_format: ours
             .formats
-            .into_iter()
-            .next()
+            .first()
+            .cloned()
             .unwrap_or_else(|| "0".to_owned()),
         codecs,
         extensions,

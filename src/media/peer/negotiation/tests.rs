@@ -177,10 +177,10 @@ fn sdp_answers_accept_every_media_section_of_offers_captured_from_livekit_sdks()
                 _ => Direction::Inactive,
             };
             assert_eq!(ours.direction, expected, "{name} {}", ours.mid);
-            for extmap in &ours.extensions {
+            for extmap in ours.extensions.iter() {
                 assert!(theirs.extensions.contains(extmap), "{name} {extmap:?}");
             }
-            for codec in &ours.codecs {
+            for codec in ours.codecs.iter() {
                 let offered = theirs.codecs.iter().find(|offered| offered.pt == codec.pt);
                 let offered = offered.unwrap_or_else(|| panic!("{name}: {codec:?}"));
                 assert_eq!(
@@ -197,7 +197,7 @@ fn sdp_answers_accept_every_media_section_of_offers_captured_from_livekit_sdks()
                 } else {
                     &["111", "63", "0", "8"]
                 };
-                assert_eq!(ours.formats, formats, "{name}");
+                assert_eq!(&*ours.formats, formats, "{name}");
             } else {
                 assert_eq!(ours.formats[0], "96", "{name}");
             }
@@ -293,6 +293,13 @@ fn request_for_media_sections_is_repeated_only_after_its_timeout() {
         Some(Due::SectionsNeeded { audio: 0, video: 2 })
     );
     assert_eq!(fixture.due(), None);
+
+    // A client that has not offered since then is slow. It adds the sections of every request.
+    fixture.subscribe("TR_VC5", Kind::Video);
+    for video in [1, 0, 0] {
+        fixture.now += SECTIONS_TIMEOUT;
+        assert_eq!(fixture.due(), Some(Due::SectionsNeeded { audio: 0, video }));
+    }
 }
 
 #[test]
@@ -787,7 +794,7 @@ fn dead_sections_do_not_count_as_live_ones() {
     for dead in [Some("inactive"), None] {
         let mut fixture = Fixture::new(PeerRole::Single);
         let mut directions = vec![Some("sendonly")];
-        while directions.len() < 600 {
+        while directions.len() < 1400 {
             directions.extend([dead; 50]);
             fixture.offer(&audio_offer(&directions));
         }
@@ -799,7 +806,7 @@ fn dead_sections_do_not_count_as_live_ones() {
             .negotiation
             .read_offer(audio_offer(&directions))
             .err();
-        assert_eq!(refusal, Some(NegotiationError::TooManyLiveSections(256)));
+        assert_eq!(refusal, Some(NegotiationError::TooManyLiveSections(1320)));
     }
 }
 

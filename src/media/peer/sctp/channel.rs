@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use flotilla_model::media::Channel;
 
-use super::{DataLimits, SendError};
+use super::{DataLimits, SendError, Tracking};
 use crate::backlog::Share;
 use crate::lossy::{ENTRY_BYTES, Fragment, LossyQueue, SendWindow};
 
@@ -43,7 +43,7 @@ pub(super) struct Outgoing {
     is_overrun: bool,
     has_reported_overrun: bool,
     state: State,
-    queue: VecDeque<Bytes>,
+    queue: VecDeque<(Bytes, Option<Tracking>)>,
     queued_bytes: usize,
     /// Backpressure guards for the newest queued messages. While a guard exists, its message counts
     /// against the sender's flow control limit.
@@ -111,7 +111,12 @@ impl Outgoing {
     }
 
     /// Queues a message of the reliable channel.
-    pub(super) fn push(&mut self, message: Bytes, share: Option<Share>) -> Result<(), SendError> {
+    pub(super) fn push(
+        &mut self,
+        message: Bytes,
+        share: Option<Share>,
+        tracking: Option<Tracking>,
+    ) -> Result<(), SendError> {
         let cost = message.len() + ENTRY_BYTES;
         // An empty queue accepts any message, because the configured capacity may be small.
         self.is_overrun |= self.is_waiting() && self.queued_bytes + cost > self.bytes_max;
@@ -125,7 +130,7 @@ impl Outgoing {
             self.shares.push_back(share);
         }
         self.queued_bytes += cost;
-        self.queue.push_back(message);
+        self.queue.push_back((message, tracking));
         Ok(())
     }
 
@@ -134,14 +139,14 @@ impl Outgoing {
         self.is_overrun && !std::mem::replace(&mut self.has_reported_overrun, true)
     }
 
-    pub(super) fn pop(&mut self) -> Option<Bytes> {
+    pub(super) fn pop(&mut self) -> Option<(Bytes, Option<Tracking>)> {
         if self.shares.len() == self.queue.len() {
             self.shares.pop_front();
         }
-        let message = self.queue.pop_front()?;
+        let (message, tracking) = self.queue.pop_front()?;
         self.queued_bytes -= message.len() + ENTRY_BYTES;
         self.written += message.len() as u64;
-        Some(message)
+        Some((message, tracking))
     }
 
     /// Returns the total number of bytes dequeued.
@@ -151,7 +156,7 @@ impl Outgoing {
 
     /// Returns the length of the next queued message.
     pub(super) fn next_len(&self) -> Option<usize> {
-        self.queue.front().map(Bytes::len)
+        self.queue.front().map(|(message, _)| message.len())
     }
 
     pub(super) fn is_waiting(&self) -> bool {
@@ -244,12 +249,18 @@ mod tests {
     fn reliable_data_channel_takes_no_message_after_one_that_did_not_fit() {
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         for _ in 0..5 {
-            assert_eq!(outgoing.push(Bytes::from(vec![0; 136]), None), Ok(()));
+            assert_eq!(outgoing.push(Bytes::from(vec![0; 136]), None, None), Ok(()));
         }
         assert!(!outgoing.take_overrun());
-        assert_eq!(outgoing.push(Bytes::new(), None), Err(SendError::Full));
+        assert_eq!(
+            outgoing.push(Bytes::new(), None, None),
+            Err(SendError::Full)
+        );
         assert!(outgoing.pop().is_some());
-        assert_eq!(outgoing.push(Bytes::new(), None), Err(SendError::Full));
+        assert_eq!(
+            outgoing.push(Bytes::new(), None, None),
+            Err(SendError::Full)
+        );
         assert_eq!(outgoing.dropped(), 2);
         assert!(outgoing.take_overrun() && !outgoing.take_overrun());
     }
@@ -260,7 +271,7 @@ mod tests {
         let mut outgoing = Outgoing::new(Channel::Reliable, &LIMITS);
         let push = |outgoing: &mut Outgoing, is_shared: bool| {
             let share = is_shared.then(|| backlog.add(1));
-            assert_eq!(outgoing.push(Bytes::from_static(b"x"), share), Ok(()));
+            assert_eq!(outgoing.push(Bytes::from_static(b"x"), share, None), Ok(()));
             backlog.bytes()
         };
         assert_eq!(push(&mut outgoing, true), 0, "not open");

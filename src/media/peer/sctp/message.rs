@@ -1,28 +1,20 @@
-//! Extracts the sender and the sequence number of a reliable `livekit.DataPacket`.
+//! Extracts the sequence number of a reliable `livekit.DataPacket`.
 //!
-//! After a takeover, they identify the messages that the previous home already forwarded.
+//! After a takeover, it identifies the messages that the previous home already forwarded.
 
 /// Protobuf field number of `DataPacket.sequence`.
 const SEQUENCE: u64 = 16;
-/// Protobuf field number of `DataPacket.participant_sid`.
-const SENDER: u64 = 17;
 /// Maximum number of protobuf fields to scan. A `DataPacket` has about a dozen, plus one per
 /// destination.
 const FIELDS_MAX: usize = 1024;
 
 /// Returns the sequence number of a complete `DataPacket`, or `None` if it is unset or the packet
 /// is malformed.
-pub(super) fn sequence(message: &[u8]) -> Option<u32> {
-    sender_and_sequence(message).map(|(_, number)| number)
-}
-
-/// Like [`sequence`], with the sender's participant sid. That is empty if it is unset.
-pub(super) fn sender_and_sequence(mut message: &[u8]) -> Option<(&[u8], u32)> {
-    let mut sender = &message[..0];
+pub(super) fn sequence(mut message: &[u8]) -> Option<u32> {
     let mut found = None;
     for _ in 0..FIELDS_MAX {
         if message.is_empty() {
-            return Some((sender, found.filter(|number| *number != 0)?));
+            return found.filter(|number| *number != 0);
         }
         let tag = varint(&mut message)?;
         let skipped = match tag & 7 {
@@ -38,9 +30,6 @@ pub(super) fn sender_and_sequence(mut message: &[u8]) -> Option<(&[u8], u32)> {
             5 => 4,
             _ => return None,
         };
-        if tag >> 3 == SENDER {
-            sender = message.get(..skipped)?;
-        }
         message = message.get(skipped..)?;
     }
     None

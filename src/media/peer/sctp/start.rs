@@ -97,7 +97,7 @@ impl Sctp {
     ///
     /// rtc-sctp would answer it with a second association, and the client would then drop one of the two
     /// with its data. The client answers the node's INIT instead (RFC 9260 §5.2.1).
-    /// See `findings/rtc-sctp-crossing-inits.sh`.
+    /// See `tests/upstream/rtc-sctp-crossing-inits.sh`.
     pub(super) fn ignores_init(&mut self, packet: &[u8]) -> bool {
         let Start::Initiated { ignored } = &mut self.start else {
             return false;

@@ -263,7 +263,7 @@ impl Net {
             match event {
                 SctpEvent::Open(channel) => self.opened.push(channel),
                 SctpEvent::Log(_) => unreachable!("SACKs are not delayed"),
-                SctpEvent::Overrun => {}
+                SctpEvent::Overrun | SctpEvent::Sent(_) => {}
                 SctpEvent::Data(channel, payload, _) => self.received.push((channel, payload)),
             }
         }

@@ -217,7 +217,7 @@ impl Accepted {
 #[must_use]
 pub fn accept(section: &Section, kind: Kind) -> Vec<Accepted> {
     let mut accepted = Vec::new();
-    for codec in &section.codecs {
+    for codec in section.codecs.iter() {
         let assumed = || assumed_format(section, codec, kind);
         let Some(format) = Format::of(codec, kind).or_else(assumed) else {
             continue;

@@ -100,7 +100,7 @@ impl Extension {
 #[must_use]
 pub fn accept(section: &Section, kind: Kind) -> Vec<(Extension, u8)> {
     let mut accepted: Vec<(Extension, u8)> = Vec::new();
-    for extmap in &section.extensions {
+    for extmap in section.extensions.iter() {
         if let Some(extension) = Extension::from_uri(&extmap.uri)
             && extension.applies_to(kind)
             && (1..=extension.id_max()).contains(&extmap.id)

@@ -4,6 +4,10 @@
 //! If an attribute that it reads is malformed, parsing fails with the line number. Every count and
 //! length is limited. Values that the answer repeats cannot contain line breaks.
 
+use std::borrow::Borrow;
+use std::collections::HashSet;
+use std::sync::Arc;
+
 use super::{
     BYTES_MAX, CANDIDATES_MAX, Codec, Description, Direction, Extmap, Feedback, LINE_BYTES_MAX,
     Media, Msid, SECTION_LINES_MAX, SECTIONS_MAX, Section, Setup, SsrcPair, TransportAttributes,
@@ -23,6 +27,9 @@ const SSRCS_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 16;
 /// Maximum length of an ICE ufrag or password (RFC 8839 §5.4).
 const CREDENTIAL_BYTES_MAX: usize = 256;
+
+/// Number of recent variants with which a section's part is compared.
+const SHARED_MAX: usize = 8;
 
 /// An SDP parse error.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -97,11 +104,34 @@ struct Parser {
     direction: Direction,
     sections: Vec<Section>,
     current: Option<SectionBuilder>,
+    shared: Shared,
+}
+
+/// The parts that most sections of a large description have in common. The media thread frees a description,
+/// and each block costs it a cache miss.
+#[derive(Default)]
+struct Shared {
+    formats: Vec<Arc<[String]>>,
+    codecs: Vec<Arc<[Codec]>>,
+    extensions: Vec<Arc<[Extmap]>>,
+    transports: Vec<Arc<TransportAttributes>>,
+}
+
+/// Returns the one of `known` that equals `value`, or else `value`.
+fn share<T: ?Sized + PartialEq>(
+    known: &mut Vec<Arc<T>>,
+    value: impl Borrow<T> + Into<Arc<T>>,
+) -> Arc<T> {
+    let mut recent = known.iter().rev().take(SHARED_MAX);
+    let equal = recent.find(|one| ***one == *value.borrow()).cloned();
+    equal.unwrap_or_else(|| Arc::clone(known.push_mut(value.into())))
 }
 
 /// A partly parsed media section.
 struct SectionBuilder {
     section: Section,
+    extensions: Vec<Extmap>,
+    transport: TransportAttributes,
     simulcast: Option<Vec<String>>,
     sources: Vec<u32>,
     repairs: Vec<(u32, u32)>,
@@ -135,10 +165,17 @@ impl Parser {
         if line.len() > bytes_max {
             return Err(self.limit_exceeded("bytes in a line"));
         }
-        if line.chars().any(|c| c.is_control() && c != '\t') {
+        let is_printable = |all: bool, byte: u8| all & matches!(byte, b' '..=b'~');
+        if !line.bytes().fold(true, is_printable)
+            && line.chars().any(|c| c.is_control() && c != '\t')
+        {
             return Err(self.malformed("text: control character"));
         }
-        let Some((key, value)) = line.split_once('=').filter(|(key, _)| key.len() == 1) else {
+        let Some((key, value)) = line
+            .split_at_checked(1)
+            .filter(|(key, _)| *key != "=")
+            .and_then(|(key, rest)| Some((key, rest.strip_prefix('=')?)))
+        else {
             return Err(self.malformed("line: expected <letter>=<value>"));
         };
         if !self.versioned {
@@ -203,20 +240,22 @@ impl Parser {
                 port,
                 bundle_only: false,
                 protocol: protocol.to_owned(),
-                formats,
+                formats: share(&mut self.shared.formats, formats),
                 mid: String::new(),
                 direction: self.direction,
                 msid: None,
-                codecs: Vec::new(),
-                extensions: Vec::new(),
+                codecs: Arc::default(),
+                extensions: Arc::default(),
                 rids: Vec::new(),
                 ssrcs: Vec::new(),
                 rtcp_mux: false,
-                transport: TransportAttributes::default(),
+                transport: Arc::default(),
                 sctp_port: None,
                 sctp_init: None,
                 max_message_size: None,
             },
+            extensions: Vec::new(),
+            transport: TransportAttributes::default(),
             simulcast: None,
             sources: Vec::new(),
             repairs: Vec::new(),
@@ -265,7 +304,7 @@ impl Parser {
             what,
         };
         let target = match &mut self.current {
-            Some(builder) => &mut builder.section.transport,
+            Some(builder) => &mut builder.transport,
             None => &mut self.transport,
         };
         match name {
@@ -316,14 +355,11 @@ impl Parser {
         let Some(builder) = self.current.take() else {
             return Ok(());
         };
-        let section = builder.finish();
+        let section = builder.finish(&mut self.shared);
         if section.mid.is_empty() {
             return Err(ParseError::NoMid {
                 index: self.sections.len(),
             });
-        }
-        if self.sections.iter().any(|other| other.mid == section.mid) {
-            return Err(ParseError::DuplicateMid);
         }
         self.sections.push(section);
         Ok(())
@@ -334,6 +370,10 @@ impl Parser {
             return Err(ParseError::Version);
         }
         self.close_section()?;
+        let mids: HashSet<_> = self.sections.iter().map(|one| &one.mid).collect();
+        if mids.len() < self.sections.len() {
+            return Err(ParseError::DuplicateMid);
+        }
         Ok(Description {
             bundle: self.bundle,
             ice_lite: self.ice_lite,
@@ -396,11 +436,10 @@ impl SectionBuilder {
                 self.feedbacks.push((pt, feedback(what)));
             }
             "extmap" => {
-                if section.extensions.len() >= EXTENSIONS_MAX {
+                if self.extensions.len() >= EXTENSIONS_MAX {
                     return Err(limit_exceeded("extmaps"));
                 }
-                section
-                    .extensions
+                self.extensions
                     .push(extmap(value).ok_or_else(|| malformed("extmap"))?);
             }
             "rid" => {
@@ -468,20 +507,18 @@ impl SectionBuilder {
         Ok(())
     }
 
-    fn finish(self) -> Section {
+    fn finish(mut self, shared: &mut Shared) -> Section {
         let mut section = self.section;
         // Index by payload type, so that merging takes linear time.
-        let mut codecs: [Option<Codec>; PAYLOAD_TYPES] = [const { None }; PAYLOAD_TYPES];
-        for codec in self.codecs {
-            let index = usize::from(codec.pt);
-            codecs[index] = Some(codec);
+        let mut indices = [usize::MAX; PAYLOAD_TYPES];
+        for (index, codec) in self.codecs.iter().enumerate() {
+            indices[usize::from(codec.pt)] = index;
         }
         for (pt, parameters) in self.fmtps {
-            if let Some(codec) = &mut codecs[usize::from(pt)] {
-                if !codec.fmtp.is_empty() {
-                    codec.fmtp.push(';');
-                }
-                codec.fmtp.push_str(&parameters);
+            match self.codecs.get_mut(indices[usize::from(pt)]) {
+                Some(codec) if codec.fmtp.is_empty() => codec.fmtp = parameters,
+                Some(codec) => codec.fmtp.extend([";", &parameters]),
+                None => {}
             }
         }
         let mut for_all = Feedback::default();
@@ -489,19 +526,22 @@ impl SectionBuilder {
             match pt {
                 None => for_all = for_all.union(feedback),
                 Some(pt) => {
-                    if let Some(codec) = &mut codecs[usize::from(pt)] {
+                    if let Some(codec) = self.codecs.get_mut(indices[usize::from(pt)]) {
                         codec.feedback = codec.feedback.union(feedback);
                     }
                 }
             }
         }
-        for format in &section.formats {
-            let codec = payload_type(format).and_then(|pt| codecs[usize::from(pt)].take());
-            if let Some(mut codec) = codec {
-                codec.feedback = codec.feedback.union(for_all);
-                section.codecs.push(codec);
-            }
-        }
+        let mut unlisted: Vec<_> = self.codecs.into_iter().map(Some).collect();
+        let listed = section.formats.iter().filter_map(|format| {
+            let index = indices[usize::from(payload_type(format)?)];
+            let mut codec = unlisted.get_mut(index)?.take()?;
+            codec.feedback = codec.feedback.union(for_all);
+            Some(codec)
+        });
+        section.codecs = share(&mut shared.codecs, Vec::from_iter(listed));
+        section.extensions = share(&mut shared.extensions, self.extensions);
+        section.transport = share(&mut shared.transports, self.transport);
         if let Some(order) = self.simulcast {
             let known = std::mem::take(&mut section.rids);
             section.rids = order

@@ -107,6 +107,7 @@ pub struct Source {
 pub fn write(outgoing: &Outgoing<'_>) -> String {
     let mut text = String::with_capacity(512 + outgoing.sections.len() * 1536);
     write_session(&mut text, outgoing);
+    let credentials = credentials(outgoing);
     for section in &outgoing.sections {
         let candidates = (section.mid == outgoing.bundle_tag).then_some(outgoing.candidates);
         match &section.body {
@@ -132,7 +133,7 @@ pub fn write(outgoing: &Outgoing<'_>) -> String {
                     &mut text,
                     format_args!("m=application 9 UDP/DTLS/SCTP webrtc-datachannel"),
                 );
-                write_transport(&mut text, outgoing, &section.mid, candidates);
+                write_transport(&mut text, &credentials, &section.mid, candidates);
                 line(&mut text, format_args!("a=sctp-port:{port}"));
                 if let Some(init) = init {
                     line(&mut text, format_args!("a=sctp-init:{init}"));
@@ -144,7 +145,7 @@ pub fn write(outgoing: &Outgoing<'_>) -> String {
             }
             Body::Media(body) => {
                 write_media(&mut text, body);
-                write_transport(&mut text, outgoing, &section.mid, candidates);
+                write_transport(&mut text, &credentials, &section.mid, candidates);
                 write_media_attributes(&mut text, body);
             }
         }
@@ -181,12 +182,25 @@ fn write_session(text: &mut String, outgoing: &Outgoing<'_>) {
 
 fn write_transport(
     text: &mut String,
-    outgoing: &Outgoing<'_>,
+    credentials: &str,
     mid: &str,
     candidates: Option<&[Candidate]>,
 ) {
     line(text, format_args!("c=IN IP4 0.0.0.0"));
     line(text, format_args!("a=mid:{mid}"));
+    text.push_str(credentials);
+    if let Some(candidates) = candidates {
+        for (index, address) in candidates.iter().enumerate() {
+            line(text, format_args!("a={}", candidate(index, *address)));
+        }
+        line(text, format_args!("a=end-of-candidates"));
+    }
+}
+
+/// Returns the ICE and DTLS lines, which each section repeats.
+fn credentials(outgoing: &Outgoing<'_>) -> String {
+    let mut lines = String::new();
+    let text = &mut lines;
     line(text, format_args!("a=ice-ufrag:{}", outgoing.ufrag));
     line(text, format_args!("a=ice-pwd:{}", outgoing.pwd));
     line(
@@ -194,12 +208,7 @@ fn write_transport(
         format_args!("a=fingerprint:sha-256 {}", outgoing.fingerprint),
     );
     line(text, format_args!("a=setup:{}", outgoing.setup.as_str()));
-    if let Some(candidates) = candidates {
-        for (index, address) in candidates.iter().enumerate() {
-            line(text, format_args!("a={}", candidate(index, *address)));
-        }
-        line(text, format_args!("a=end-of-candidates"));
-    }
+    lines
 }
 
 fn write_media(text: &mut String, body: &MediaBody) {

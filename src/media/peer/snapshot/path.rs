@@ -14,9 +14,8 @@ use minicbor::{Decode, Decoder, Encode, decode};
 use crate::path::{Local, Path, PathKind};
 use crate::peer::credit::ceiling::Ceiling;
 
-/// Maximum number of outgoing RTP streams in a `PathSnapshot`. A client has at most 250
-/// subscriptions.
-pub(crate) const STREAMS_MAX: usize = 512;
+/// Maximum number of outgoing RTP streams in a `PathSnapshot`.
+pub(crate) const STREAMS_MAX: usize = flotilla_model::limit::RECEIVED_TRACKS_MAX;
 /// Maximum number of local ICE ufrag/password pairs that are valid at once, as in
 /// [`crate::peer::ice`].
 const GENERATIONS_MAX: usize = 3;

@@ -182,8 +182,8 @@ fn takeover_snapshot_decodes_with_unknown_fields_added_or_optional_fields_omitte
         record
     };
     let mut transport = encoded_transport(Some(NULL));
-    transport[0] += 2;
-    transport.extend(NULL.repeat(2));
+    transport[0] += 3;
+    transport.extend(NULL.repeat(3));
     let transport = with_new_field(transport);
     let mut path = encode(&snapshot().path);
     path[0] += 2;

@@ -4,10 +4,10 @@ use flotilla_model::id::ParticipantSid;
 use minicbor::{Decode, Decoder, Encode, decode};
 
 use crate::peer::dtls::{DtlsSnapshot, Fingerprint};
-use crate::peer::sctp::AssociationState;
+use crate::peer::sctp::{AssociationState, SentMessage};
 
 /// Maximum number of SSRCs in each list of a snapshot. The transport tracks no more than this.
-pub(crate) const STREAMS_MAX: usize = 1024;
+pub(crate) const STREAMS_MAX: usize = 4096;
 /// Highest valid packet indices: 48 bits for SRTP and 31 bits for SRTCP.
 const RTP_INDEX_MAX: u64 = (1 << 48) - 1;
 const RTCP_INDEX_MAX: u64 = (1 << 31) - 1;
@@ -49,6 +49,10 @@ pub(crate) struct Fields {
     /// See [`TransportSnapshot::delivered`].
     #[n(8)]
     pub(crate) delivered: Option<Vec<(ParticipantSid, u32)>>,
+    /// What an earlier home has sent, if the client has not said yet whether it arrived. A client often resumes on a
+    /// third node before its standby knows that.
+    #[n(9)]
+    pub(crate) in_doubt: Option<Vec<SentMessage>>,
 }
 
 /// The state of a subscriber's bandwidth estimator.

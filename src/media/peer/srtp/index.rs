@@ -14,7 +14,7 @@ const SPAN: u64 = WINDOW - 64;
 /// The replay window of one SSRC: a bitmap of recently seen packet indices. The bitmap is a ring
 /// buffer, so each packet touches only one of its cache lines.
 #[derive(Clone, Default)]
-pub(super) struct Window {
+pub(in crate::peer) struct Window {
     /// Highest index seen, plus one; 0 if none.
     next: u64,
     bits: [u64; WORDS],
@@ -52,7 +52,7 @@ impl Window {
     }
 
     /// Returns whether `index` is unseen and not older than the window.
-    pub(super) fn is_new(&self, index: u64) -> bool {
+    pub(in crate::peer) fn is_new(&self, index: u64) -> bool {
         if index >= self.next {
             return true;
         }
@@ -60,7 +60,7 @@ impl Window {
     }
 
     /// Marks `index` as seen. Returns false if it is a duplicate or too old.
-    pub(super) fn accept(&mut self, index: u64) -> bool {
+    pub(in crate::peer) fn accept(&mut self, index: u64) -> bool {
         if !self.is_new(index) {
             return false;
         }

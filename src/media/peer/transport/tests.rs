@@ -273,7 +273,7 @@ fn transport_delivers_data_channel_messages_in_both_directions() {
     for index in 0..100_u8 {
         let message = Bytes::from(vec![index; 300]);
         call.server
-            .send_data(call.now, Channel::Reliable, message, None)
+            .send_data(call.now, Channel::Reliable, message, None, None)
             .expect("open");
     }
     call.settle();
@@ -331,8 +331,7 @@ fn dtls_role_survives_renegotiation_ice_restart_and_takeover() {
             rtcp: 1000,
         };
         let plan = config(ChannelPlan::Server);
-        call.server =
-            Transport::import(call.now, &plan, &snapshot, skip, &mut call.rng).expect("imports");
+        call.server = Transport::import(&plan, &snapshot, skip, &mut call.rng).expect("imports");
         assert_eq!(call.server.setup(), ours);
         call.client.server = call.server.local_credentials().clone();
         call.client.next_check = call.now;
@@ -390,7 +389,7 @@ fn ice_restart_changes_the_candidate_pair_without_a_dtls_handshake() {
         .expect("fits");
     let message = Bytes::from_static(b"on the old path");
     call.server
-        .send_data(call.now, Channel::Reliable, message, None)
+        .send_data(call.now, Channel::Reliable, message, None, None)
         .expect("open");
     call.settle();
     assert_eq!(call.server.remote(), Some(address(5000)));
@@ -402,7 +401,7 @@ fn ice_restart_changes_the_candidate_pair_without_a_dtls_handshake() {
     assert_eq!(call.server.remote(), Some(address(6000)));
     let message = Bytes::from_static(b"on the new path");
     call.server
-        .send_data(call.now, Channel::Reliable, message, None)
+        .send_data(call.now, Channel::Reliable, message, None, None)
         .expect("open");
     call.settle();
     let sctp = call.client.sctp.as_ref().expect("connected");
@@ -492,6 +491,31 @@ fn changed_remote_fingerprint_is_rejected() {
 }
 
 #[test]
+fn messages_in_doubt_pass_through_a_home_that_has_had_no_sack() {
+    let mut call = Call::connected(ChannelPlan::Server);
+    assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
+    let sent = [SentMessage {
+        tag: call.server.sctp.state().expect("established").our_tag,
+        tsn: 7,
+        number: crate::peer::sctp::MessageNumber {
+            origin: "API".into(),
+            sequence: 1,
+        },
+    }];
+    let skip = Skip {
+        records: 1 << 24,
+        rtcp: 1000,
+    };
+    for known in [&sent[..], &[], &sent[..]] {
+        let snapshot = decode(&encode(&call.server.export().expect("connected"))).expect("reads");
+        let plan = config(ChannelPlan::Server);
+        call.server = Transport::import(&plan, &snapshot, skip, &mut call.rng).expect("imports");
+        call.server.restore_log(call.now, &[], known);
+        assert_eq!(call.server.sctp.delivered.in_doubt, sent);
+    }
+}
+
+#[test]
 fn restored_transport_refuses_to_encrypt_rtp_for_ssrcs_used_before_the_takeover() {
     let mut call = Call::connected(ChannelPlan::Server);
     assert!(call.run(Duration::from_secs(1), |call| call.opened.len() == 3));
@@ -513,8 +537,7 @@ fn restored_transport_refuses_to_encrypt_rtp_for_ssrcs_used_before_the_takeover(
         rtcp: 1000,
     };
     let plan = config(ChannelPlan::Server);
-    let mut server =
-        Transport::import(call.now, &plan, &snapshot, skip, &mut call.rng).expect("imports");
+    let mut server = Transport::import(&plan, &snapshot, skip, &mut call.rng).expect("imports");
     let sender = server.sender().expect("connected");
     assert_eq!(sender.rtcp_index(), 1000);
     for used in [10, 9, 1, 40_000] {
@@ -542,7 +565,7 @@ fn restored_transport_refuses_to_encrypt_rtp_for_ssrcs_used_before_the_takeover(
 fn closing_a_transport_sends_dtls_close_notify_only_if_the_alert_flag_is_set() {
     for alert in [true, false] {
         let mut call = Call::connected(ChannelPlan::Client);
-        call.server.close(call.now, alert);
+        call.server.close(alert);
         assert!(call.server.sender().is_none() && !call.server.is_connected());
         call.run(Duration::from_millis(100), |_| false);
         assert_eq!(call.client.dtls.closed, alert);
@@ -587,8 +610,7 @@ fn nodes_restoring_the_same_snapshot_use_different_dtls_sequence_numbers() {
             rtcp: 1000,
         };
         let plan = config(ChannelPlan::Server);
-        call.server =
-            Transport::import(call.now, &plan, &snapshot, skip, &mut call.rng).expect("imports");
+        call.server = Transport::import(&plan, &snapshot, skip, &mut call.rng).expect("imports");
         call.server
             .set_remote(call.now, &remote(&call.client.dtls))
             .expect("the parameters match");

@@ -10,6 +10,7 @@ use flotilla_model::catalog::{EntryKind, Value};
 use flotilla_model::id::{DispatchId, RoomName};
 use flotilla_model::ingress::Ingress;
 use flotilla_model::operation::{Operation, OperationKind, Stage};
+use flotilla_signal::api::egress::recording::machine_of;
 use flotilla_signal::api::{egress, ingress};
 use flotilla_signal::proto::IngressInfo;
 use flotilla_signal::proto::egress_info::Request;
@@ -272,12 +273,15 @@ fn describe_egress(one: &Operation) -> proto::Egress {
         Stage::Pending(..) => "pending",
         _ => info.status().as_str_name().trim_start_matches("EGRESS_"),
     };
-    let files = info.file_results.iter().map(|file| &file.filename);
+    let files = (info.file_results.iter()).map(|file| match machine_of(&info, file) {
+        Some(machine) => format!("{} on {machine}", file.filename),
+        None => file.filename.clone(),
+    });
     let playlists = info
         .segment_results
         .iter()
-        .map(|segments| &segments.playlist_name);
-    let streams = info.stream_results.iter().map(|stream| &stream.url);
+        .map(|segments| segments.playlist_name.clone());
+    let streams = info.stream_results.iter().map(|stream| stream.url.clone());
     let sizes = info
         .file_results
         .iter()
@@ -295,7 +299,7 @@ fn describe_egress(one: &Operation) -> proto::Egress {
             .chain(playlists)
             .chain(streams)
             .filter(|name| !name.is_empty())
-            .map(|name| shorten_urls(name))
+            .map(|name| shorten_urls(&name))
             .collect(),
         bytes: sizes.fold(0, u64::saturating_add_signed),
         node: one

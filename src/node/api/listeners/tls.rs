@@ -9,8 +9,7 @@ use flotilla_net::tcp::stream::Stream;
 use flotilla_raft::interval::aligned_interval;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::watch;
@@ -37,12 +36,7 @@ impl TlsIdentity {
     fn read(files: &TlsFiles) -> anyhow::Result<Self> {
         let chain_path = files.cert_file.display();
         let key_path = files.key_file.display();
-        let chain: Vec<_> = CertificateDer::pem_file_iter(&files.cert_file)
-            .and_then(Iterator::collect)
-            .with_context(|| format!("cannot read certificates from {chain_path}"))?;
-        let key = PrivateKeyDer::from_pem_file(&files.key_file)
-            .with_context(|| format!("cannot read a private key from {key_path}"))?;
-        anyhow::ensure!(!chain.is_empty(), "{chain_path} has no PEM certificate");
+        let (chain, key) = flotilla_config::files::identity(&files.cert_file, &files.key_file)?;
         let mut config = ServerConfig::builder_with_provider(
             rustls::crypto::aws_lc_rs::default_provider().into(),
         )

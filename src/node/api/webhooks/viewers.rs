@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::webhooks::{Delivery, Outcome};
 use flotilla_model::webhook::{Outbox, Receiver};
+use flotilla_rooms::receipt::Receipt;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::oneshot;
@@ -15,7 +16,6 @@ use tokio::sync::oneshot;
 use super::Poster;
 use crate::clock::sleep_until;
 use crate::hub::Hub;
-use crate::receipt::Receipt;
 use crate::telemetry::Metrics;
 
 /// Maximum time for which new events wait for the standby's acknowledgement.

@@ -16,7 +16,7 @@ pub(super) fn read(data_dir: &Path) -> Resources {
     let membership = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let (cores, memory) = read_cgroups(Path::new("/sys/fs/cgroup"), &membership);
     Resources {
-        cpu: cores.and_then(|cores| Some((cpu_time()?, cores))),
+        cores,
         memory,
         disk_free: crate::disk::space(data_dir).map(|(_, writable)| writable),
     }
@@ -51,17 +51,9 @@ fn read_cgroups(root: &Path, membership: &str) -> (Option<f64>, Option<(u64, u64
 }
 
 /// Returns the CPU time that this process has used.
-#[expect(unsafe_code, reason = "the standard library has no call for it")]
-pub(super) fn cpu_time() -> Option<Duration> {
-    // SAFETY: the struct has only integers, and outlives the call.
-    let time = unsafe {
-        let mut time: libc::timespec = std::mem::zeroed();
-        (libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) == 0).then_some(time)?
-    };
-    Some(Duration::new(
-        time.tv_sec.try_into().ok()?,
-        time.tv_nsec.try_into().ok()?,
-    ))
+pub(super) fn cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    time.try_into().unwrap_or_default()
 }
 
 /// Returns the machine's memory in bytes.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use flotilla_model::command::{Command, Reply};
+use flotilla_model::command::{Command, Outcome, Reply};
 use flotilla_model::id::RequestId;
 use flotilla_signal::session::{CommitError, Input};
 
@@ -77,12 +77,15 @@ impl Task {
         if matches!(self.link, Link::Admitting(_)) {
             self.pass_roster();
         }
+        // A viewer's record names the shard that it has reserved.
+        let _reserved = self.viewer_shard.take();
+        if let Ok(Outcome::Joined { room, participant }) = result.as_ref().map(|one| &one.outcome)
+            && !self.attached
+        {
+            let shards = &self.node.shards;
+            self.shard = shards.assign(participant.shard(&room.name, shards.handles().len()));
+        }
         self.session
             .handle(Instant::now(), Input::Committed { request, result });
-        match self.viewer_shard.take() {
-            Some(shard) if !self.session.kind().is_logged() => self.shard = shard,
-            Some(_) => self.shard = self.node.shards.assign(self.session.room(), None),
-            None => {}
-        }
     }
 }

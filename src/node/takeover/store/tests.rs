@@ -15,6 +15,7 @@ fn sid() -> ParticipantSid {
 fn checkpoint(epoch: u64, publisher: &'static str, session: &'static str) -> proto::Checkpoint {
     proto::Checkpoint {
         sid: sid().0,
+        room: "r".into(),
         epoch,
         publisher: publisher.into(),
         session: session.into(),
@@ -23,7 +24,7 @@ fn checkpoint(epoch: u64, publisher: &'static str, session: &'static str) -> pro
 }
 
 fn reply(store: &Store) -> proto::ClaimReply {
-    store.complete_reply(&sid(), proto::ClaimReply::default())
+    store.complete_reply(&sid(), Default::default())
 }
 
 /// Builds a replicated state with three nodes, and one participant on node 1.
@@ -157,4 +158,30 @@ fn new_epoch_keeps_descriptions_only_if_the_home_is_the_same() {
     assert_eq!(&reply(&standby).descriptions[..], b"sdp");
     standby.put(now, checkpoint(7, "keys of another home", ""));
     assert!(reply(&standby).descriptions.is_empty());
+}
+
+#[test]
+fn flood_of_one_origin_does_not_evict_the_last_tsn_of_another() {
+    let mut sent = VecDeque::new();
+    for tsn in 0..5000 {
+        let number = flotilla_media::peer::sctp::MessageNumber {
+            origin: if tsn < 2 { "quiet" } else { "busy" }.into(),
+            sequence: tsn,
+        };
+        sent.push_back(SentMessage {
+            tag: 1,
+            tsn,
+            number,
+        });
+        compact(&mut sent);
+        assert!(sent.len() <= 3 * SENT_MAX);
+    }
+    assert_eq!(sent.front().map(|one| one.tsn), Some(1));
+    assert!(
+        sent.iter()
+            .rev()
+            .map(|one| one.tsn)
+            .take(SENT_MAX)
+            .eq((5000 - SENT_MAX as u32..5000).rev())
+    );
 }

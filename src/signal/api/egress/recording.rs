@@ -39,10 +39,14 @@ pub use tracks::{Search, Selection};
 
 /// LiveKit's end reason for `StopEgress`.
 pub const STOPPED: &str = "StopEgress API";
+/// The end of the error while a store is down.
+pub const RETRYING: &str = "; retrying";
 /// From this length on, `details` names no further track.
 const DETAILS_BYTES_MAX: usize = 4000;
 /// A shorter time between two parts is not reported as missing, in nanoseconds.
 const GAP_MIN_NS: i64 = 100_000_000;
+const PART_IS_MISSING: &str =
+    "a part of the recording is missing: its node was lost, or the cluster was restored";
 
 /// A step in the life of a recording.
 #[derive(Clone, Debug)]
@@ -61,7 +65,7 @@ pub enum Change {
     Rename(String),
     /// The joined file lacks this much time between its parts.
     Gap(std::time::Duration),
-    /// Why a track is left out. Unlike `error`, its note in `details` outlasts later problems.
+    /// Why media is left out. A previous node may report this too. Unlike `error`, its note in `details` outlasts later problems.
     Omit(String),
     /// A problem with which the recording continues.
     Warn(String),
@@ -86,9 +90,6 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
         return Err(
             "it has no store, and neither `recording.directory` nor `recording.storage` is set",
         );
-    }
-    if plan.is_new && !context.state.all_read(18) {
-        return Err("a node of an older version could not continue it");
     }
     let room = context
         .state
@@ -184,10 +185,7 @@ pub(in crate::api) fn stop(context: Context<'_>, id: String) -> Steps<EgressInfo
         return Ok(Step::Done(info_of(egress)));
     };
     // The recording's own region may still run, and its later reports would replace a status from here.
-    if egress.region.as_str() != context.config.region
-        && !context.state.is_stopped(egress)
-        && context.state.all_read(18)
-    {
+    if egress.region.as_str() != context.config.region && !context.state.is_stopped(egress) {
         let command = Command::stop_recording(&egress.id, context.now);
         return Step::propose(command, |context| stop(context, id));
     }
@@ -213,7 +211,7 @@ pub(in crate::api) fn stop(context: Context<'_>, id: String) -> Steps<EgressInfo
 /// Returns the command for a change by this node. `None` if it changes nothing, or another node is responsible.
 pub fn apply(context: Context<'_>, egress: &Operation, change: &Change) -> Option<Command> {
     if context.state.recording_node(egress) != Some(context.config.node)
-        && !matches!(change, Change::File(_) | Change::Clear(_))
+        && !matches!(change, Change::File(_) | Change::Clear(_) | Change::Omit(_))
     {
         return None;
     }
@@ -261,15 +259,15 @@ fn replace(old: &Operation, new: Operation) -> Command {
 }
 
 fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<Operation> {
-    let mut recording = egress.recording.clone()?;
+    let Some(mut recording) = egress.recording.clone() else {
+        return with_late_file(context, egress, change);
+    };
     let before = info_of(egress);
     let mut info = before.clone();
     match change {
         Change::Node(node) => recording.node = *node,
         Change::PassOn(node) => {
-            if context.state.all_read(18) {
-                (recording.full_nodes.get_or_insert_default()).push(context.config.node);
-            }
+            (recording.full_nodes.get_or_insert_default()).push(context.config.node);
             recording.node = *node;
         }
         Change::Track(track) => name_file(
@@ -308,9 +306,14 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
                 ..finished(info, context.now)
             };
             note_missing_media(context.state, &mut info, egress);
-            for (file, node) in info.file_results.iter().zip(&recording.file_nodes) {
-                info.details += &format!("; {} is on node {node}", file.filename);
-            }
+        }
+    }
+    for (file, node) in info.file_results.clone().iter().zip(&recording.file_nodes) {
+        if machine_of(&info, file).is_none() {
+            let address = context.state.nodes.get(node);
+            let host = address.and_then(|node| node.cluster_address.rsplit_once(':'));
+            let host = host.map_or(String::new(), |(host, _)| format!(" ({host})"));
+            info.details += &format!("; {} is on node {node}{host}", file.filename);
         }
     }
     info.details = info.details.trim_start_matches("; ").to_owned();
@@ -322,6 +325,37 @@ fn changed(context: Context<'_>, egress: &Operation, change: &Change) -> Option<
     }
     new.recording = new.stage.is_open().then_some(recording);
     (new != *egress).then_some(new)
+}
+
+/// Returns the node and the host that have a local file, such as `node 2 (10.0.0.2)`.
+#[must_use]
+pub fn machine_of<'a>(info: &'a EgressInfo, file: &FileInfo) -> Option<&'a str> {
+    let (_, rest) = (info.details).split_once(&format!("{} is on ", file.filename))?;
+    rest.split(';').next()
+}
+
+/// Adds the file that a node has stored after another has ended the egress.
+fn with_late_file(context: Context<'_>, egress: &Operation, change: &Change) -> Option<Operation> {
+    let mut info = info_of(egress);
+    let Change::File(file) = change else {
+        return None;
+    };
+    let is_known = |known: &FileInfo| known.filename == file.filename;
+    if egress.stage != Stage::Ended || file.size == 0 || info.file_results.iter().any(is_known) {
+        return None;
+    }
+    if info.error == PART_IS_MISSING || info.status() == Status::EgressAborted {
+        info.error.clear();
+        info.error_code = 0;
+    }
+    if info.file_results.is_empty() {
+        info.set_status(Status::EgressComplete);
+    }
+    info.file_results.push(file.clone());
+    info.details += &format!("; {} was stored after the end", file.filename);
+    info.updated_at = nanos(context.now).max(info.updated_at + 1);
+    copy_result(&mut info);
+    Some(record(context, &info))
 }
 
 fn note_gap(info: &mut EgressInfo, nanos: i64) {
@@ -385,27 +419,36 @@ fn end(info: &mut EgressInfo, reason: &str) {
     }
 }
 
-/// Returns `info` with its final status, and with only the files that are stored.
+/// The rest of `details` has names that users choose.
+fn has_ended_for(info: &EgressInfo, reason: &str) -> bool {
+    (info.details.strip_prefix("End reason: ")).is_some_and(|rest| rest.starts_with(reason))
+}
+
+/// Returns `info` with its final status, and with only the files that are stored. With a file, it has not failed.
 pub fn finished(mut info: EgressInfo, now: UnixMillis) -> EgressInfo {
     let is_stored = |file: &FileInfo| !file.location.is_empty();
+    // The process that has waited for the store may be gone.
+    if info.error_code == 0 && info.error.ends_with(RETRYING) {
+        info.error.clear();
+    }
     if info.error.is_empty()
         && info
             .file_results
             .iter()
             .any(|file| file.started_at != 0 && !is_stored(file))
     {
-        info.error =
-            "a part of the recording is missing: its node was lost, or the cluster was restored"
-                .to_owned();
+        PART_IS_MISSING.clone_into(&mut info.error);
     }
     info.file_results.retain(is_stored);
     info.ended_at = nanos(now);
     let (status, code) = match (info.error_code, info.file_results.len(), &*info.error) {
-        (0, 1.., _) if info.details.contains(LIMIT_REACHED) => {
+        (0, 1.., _) if has_ended_for(&info, LIMIT_REACHED) => {
             LIMIT_REACHED.clone_into(&mut info.error);
             (Status::EgressLimitReached, 413)
         }
-        (0, 1.., _) => (Status::EgressComplete, 0),
+        // `ResourceExhausted`, as for a full disk.
+        (429, 1.., _) => (Status::EgressLimitReached, 429),
+        (code, 1.., _) => (Status::EgressComplete, code),
         (0, 0, "") => {
             info.error = "Start signal not received".to_owned();
             (Status::EgressAborted, 412)
@@ -480,6 +523,7 @@ pub fn enter(
             setup: None,
             owner: None,
             audience_after: None,
+            is_spread: None,
         }))),
     }
 }

@@ -226,6 +226,10 @@ impl Record for Rule {
             target(self).is_some(),
             "`rule` needs one of dispatch_rule_direct, dispatch_rule_individual and dispatch_rule_callee",
         )?;
+        ensure(
+            self.agent_split.is_none(),
+            "`agent_split` is not supported; name the agents in `room_config`",
+        )?;
         check_media(self.media.as_ref())?;
         check_conflicts(
             context,

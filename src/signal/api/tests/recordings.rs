@@ -374,3 +374,82 @@ fn note_of_an_omitted_track_outlasts_an_outage() {
         "End reason: StopEgress API; gap: track TR_a is left out"
     );
 }
+
+fn stored(filename: &str, location: &str) -> Change {
+    Change::File(recording::FileInfo {
+        filename: filename.to_owned(),
+        location: location.to_owned(),
+        started_at: 1,
+        size: 9,
+        ..Default::default()
+    })
+}
+
+#[test]
+fn egress_with_a_file_never_fails_and_names_the_machine_of_a_local_one() {
+    use proto::EgressStatus::{EgressComplete, EgressFailed, EgressLimitReached};
+    for (code, has_file, status) in [
+        (Code::ResourceExhausted, true, EgressLimitReached),
+        (Code::Unavailable, true, EgressComplete),
+        (Code::ResourceExhausted, false, EgressFailed),
+    ] {
+        let mut room = Recorded::new();
+        let id = room.start();
+        if has_file {
+            room.change(&id, &stored("call.ogg", "/recordings/call.ogg"));
+        }
+        room.change(&id, &Change::Fail(ApiError::new(code, "trouble")));
+        room.change(&id, &Change::Finish(String::new()));
+        let info = recording::info_of(&room.get(&id));
+        assert_eq!((info.status(), &*info.error), (status, "trouble"));
+        for file in &info.file_results {
+            let node = &room.world.state.nodes[&room.config.node];
+            let (host, _) = node.cluster_address.split_once(':').expect("has a port");
+            let machine = format!("node {} ({host})", node.id);
+            assert_eq!(recording::machine_of(&info, file), Some(&*machine));
+            assert_eq!(info.details.matches(&machine).count(), 1);
+        }
+    }
+}
+
+#[test]
+fn file_from_a_spool_completes_an_egress_that_has_ended_without_one() {
+    let mut room = Recorded::new();
+    let id = room.start();
+    let begun = recording::FileInfo {
+        filename: "call.ogg".to_owned(),
+        started_at: 1,
+        ..Default::default()
+    };
+    room.change(&id, &Change::File(begun));
+    room.change(&id, &Change::End(recording::STOPPED));
+    room.change(&id, &Change::Finish(String::new()));
+    let status = recording::info_of(&room.get(&id)).status();
+    assert_eq!(status, proto::EgressStatus::EgressFailed);
+
+    let late = stored("call-rest1.ogg", "https://store/call-rest1.ogg");
+    room.change(&id, &late);
+    let info = recording::info_of(&room.get(&id));
+    assert_eq!(info.status(), proto::EgressStatus::EgressComplete);
+    assert_eq!((&*info.error, info.error_code), ("", 0));
+    assert_eq!(info.file_results[0].filename, "call-rest1.ogg");
+    assert!(recording::apply(room.context(), &room.get(&id), &late).is_none());
+}
+
+#[test]
+fn neither_a_past_outage_nor_the_name_of_a_file_changes_the_result() {
+    let mut room = Recorded::new();
+    let id = room.start();
+    let name = format!("{}.ogg", recording::LIMIT_REACHED);
+    let rename = Change::Rename(name.clone());
+    let outage = Change::Warn(format!("down{}", recording::RETRYING));
+    for change in [rename, outage, stored(&name, "/recordings/call.ogg")] {
+        room.change(&id, &change);
+    }
+    room.change(&id, &Change::End(recording::STOPPED));
+    room.change(&id, &Change::Finish(String::new()));
+    let info = recording::info_of(&room.get(&id));
+    assert!(info.details.contains(&name));
+    assert_eq!(info.status(), proto::EgressStatus::EgressComplete);
+    assert_eq!(info.error, "");
+}

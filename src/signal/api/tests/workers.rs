@@ -81,6 +81,25 @@ fn dialling_without_waiting_has_30_seconds() {
 }
 
 #[test]
+fn rule_that_splits_its_calls_among_agents_is_refused() {
+    let rule = json!({
+        "rule": {"dispatch_rule_direct": {"room_name": "any"}},
+        "agent_split": {"targets": [{"agent": {"agent_name": "helper"}, "weight": 1}]},
+    });
+    let created = run(
+        &mut World::new(),
+        "SIP/CreateSIPDispatchRule",
+        json!({"dispatch_rule": rule}),
+    );
+    assert!(
+        created
+            .expect_err("is not supported")
+            .msg
+            .contains("agent_split")
+    );
+}
+
+#[test]
 fn trunk_and_rule_decide_an_inbound_call() {
     let mut world = World::new();
     let trunk = json!({"trunk": {"numbers": ["+1 (555) 0100"], "allowed_addresses": ["192.0.2.0/24"], "auth_password": "a password"}});

@@ -9,7 +9,7 @@
 //!
 //! The client keeps its peer connections. See [`super::sync`]. Other participants do not see the takeover.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -22,11 +22,10 @@ use livekit_protocol as proto;
 use minicbor::{Decode, Encode};
 
 use super::rejoin;
-use super::reorder::ReorderBuffer;
 use super::socketless::Loss;
 use crate::config::SessionConfig;
 use crate::connect::Reconnect;
-use crate::data::DataOut;
+use crate::data;
 use crate::id_source::IdSource;
 use crate::media;
 use crate::session::core::{Core, Flow};
@@ -130,9 +129,6 @@ pub(in crate::session) struct Adoption {
     claimed: Option<Epoch>,
     /// Whether the log moves the participant here without this session's `Rehome`.
     is_standby: bool,
-    /// Data messages received during the takeover. A full queue drops the oldest.
-    data: VecDeque<Arc<DataOut>>,
-    data_bytes: usize,
     /// Deadline for the takeover.
     until: Instant,
 }
@@ -174,8 +170,6 @@ impl Session {
             is_standby: replaced.is_some(),
             newest: None,
             claimed: None,
-            data: VecDeque::new(),
-            data_bytes: 0,
             until,
         };
         if replaced.is_none() {
@@ -209,12 +203,6 @@ impl Session {
             return None;
         };
         (self.core.kind.is_logged() && live.me.client.can_be_taken_over()).then_some(&live.me)
-    }
-
-    /// Whether this session is taking over as the standby, and not for a resume.
-    #[must_use]
-    pub fn is_standby(&self) -> bool {
-        matches!(&self.phase, Phase::Adopting(adoption) if adoption.is_standby)
     }
 
     /// Whether a standby continues the client's streams if this node is lost.
@@ -467,19 +455,6 @@ impl Adoption {
                 self.newest = Some(Arc::clone(room));
                 return Ok(self.handle_moved(core, None));
             }
-            Input::Data(message) if message.channel.is_lossy() => {
-                core.discards.overflowed_data += 1
-            }
-            Input::Data(message) => {
-                self.data_bytes += message.payload.len();
-                self.data.push_back(message);
-                while self.data_bytes > core.config.limits.data_queue_bytes_max
-                    && let Some(oldest) = self.data.pop_front()
-                {
-                    self.data_bytes -= oldest.payload.len();
-                    core.discards.overflowed_data += 1;
-                }
-            }
             Input::Batch(batch) => self.newest = Some(Arc::clone(&batch.room)),
             Input::Claimed(claimed)
                 if !(self.is_resumed(core)
@@ -517,8 +492,7 @@ impl Adoption {
         let restored = claimed.restored.take();
         // A client with one connection makes the offer, so its `SyncState` costs no time.
         let starts_at_once = claimed.has_checkpoint && (restored.is_some() || !core.single);
-        live.take_over(claimed, std::mem::take(&mut self.data), self.data_bytes);
-        live.reorder_buffer = Some(ReorderBuffer::new(now));
+        live.take_over(core, claimed);
         let restored = restored.unwrap_or_default();
         live.exchanges = restored.exchanges;
         // A forwarder's socket can attach only to a socketless session. The session therefore starts without it, and
@@ -576,7 +550,7 @@ impl Live {
         }
     }
 
-    fn take_over(&mut self, claimed: Claimed, data: VecDeque<Arc<DataOut>>, bytes: usize) {
+    fn take_over(&mut self, core: &mut Core, claimed: Claimed) {
         let snapshot = claimed.snapshot.unwrap_or_default();
         self.published = Published::of(
             &self.me,
@@ -586,18 +560,15 @@ impl Live {
         self.subscribed.set_track_settings(snapshot.track_settings);
         self.subscribed.inherit(snapshot.admitted);
         self.unsynced = Some(Default::default());
-        for (sender, sequence) in claimed.delivered {
-            self.note_received(sender, sequence);
-        }
+        self.start_data(core, true);
+        core.data(data::Command::Received(claimed.delivered));
         // Nodes add an offset to a client's message numbers after each rejoin. The client knows only its own numbers.
         let own = |number: u32| number.saturating_sub(rejoin::sequence_offset(&self.me));
         let acknowledged = own(claimed.acknowledged);
         // Avoid reporting sequence number 0 after a rejoin. The JavaScript SDK treats 0 as unset
         // and would retransmit no messages.
         let first = acknowledged.min(claimed.last_sequence).min(1);
-        self.channels
-            .restore(own(claimed.last_sequence).max(first), acknowledged);
-        self.buffered = data;
-        self.buffered_bytes = bytes;
+        self.channels.last_sequence = own(claimed.last_sequence).max(first);
+        self.channels.acknowledged = acknowledged;
     }
 }

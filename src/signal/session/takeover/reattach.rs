@@ -87,7 +87,7 @@ impl Live {
     pub(in crate::session) fn check_path_if_due(&mut self, core: &mut Core) {
         let is_publisher_missing = !self.me.tracks.is_empty() && !self.is_publisher_connected;
         if self.path_by.take_if(|by| *by <= core.now).is_some()
-            && (is_publisher_missing || !self.channels.is_open())
+            && (is_publisher_missing || !self.channels.is_open)
         {
             leave::ask_to_resume(core, livekit_protocol::DisconnectReason::Migration as i32);
             self.wait_for_resume(core.now + core.config.resume_timeout);

@@ -92,8 +92,8 @@ impl Live {
             prompt_at: Some(since + PROMPT_DELAY_MAX),
         });
         // These SDKs resume when ICE is merely disconnected, so the prompt costs them no media.
-        let is_free = matches!(Sdk::try_from(core.sdk), Ok(Sdk::Swift | Sdk::Flutter));
-        if is_free || self.me.moves_to.is_some() {
+        let keeps_media = matches!(Sdk::try_from(core.sdk), Ok(Sdk::Swift | Sdk::Flutter));
+        if keeps_media || self.me.moves_to.is_some() {
             self.prompt_resume_soon(core);
         }
         if !self.is_media_connected {
@@ -151,7 +151,10 @@ impl Live {
         };
         // These SDKs have no reliable ping timeout. The others normally resume without a prompt.
         let delay = match Sdk::try_from(core.sdk) {
-            Ok(Sdk::Swift | Sdk::Flutter | Sdk::Android | Sdk::Go) => PROMPT_DELAY_MIN,
+            // These join again if a prompted resume reaches the failed node. So the load balancer gets as long as
+            // their ping timeout would give it.
+            Ok(Sdk::Swift | Sdk::Flutter) => core.config.ping_timeout + core.config.ping_interval,
+            Ok(Sdk::Android | Sdk::Go) => PROMPT_DELAY_MIN,
             _ => PROMPT_DELAY_WITH_PINGS,
         };
         socketless.prompt_at = socketless

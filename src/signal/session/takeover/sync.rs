@@ -3,15 +3,15 @@
 //! A checkpoint is enough to continue. `SyncState` replaces a missing checkpoint, and otherwise only
 //! adds to it. Mobile SDKs omit some channels, and the Swift and Go SDKs send it only once connected.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_model::id::ParticipantSid;
 use flotilla_model::participant::LeaveReason;
 use livekit_protocol as proto;
 use proto::client_info::Sdk;
+use proto::signal_response::Message;
 
-use crate::data::DataOut;
+use crate::data;
 use crate::media::{self, Channel, Restore, Target};
 use crate::quirks::needs_exact_replay;
 use crate::session::core::{Core, Flow};
@@ -50,8 +50,14 @@ impl Unsynced {
 
 impl Live {
     /// Starts the timeout for the `SyncState` of a client that has just resumed.
-    pub(in crate::session) fn expect_sync_state(&mut self, now: Instant) {
+    pub(in crate::session) fn expect_sync_state(&mut self, core: &mut Core, now: Instant) {
         self.unsynced = self.unsynced.map(|_| Unsynced::DueBy(now + SYNC_TIMEOUT));
+        // The Swift SDK sends it only once its connection works, and that needs this node's answer. A requirement makes
+        // it offer. It must name no section, because the SDK's ICE restart fails while an offer adds one.
+        if core.peers_pending && core.single && core.sdk == Sdk::Swift as i32 {
+            let none = proto::MediaSectionsRequirement::default();
+            core.reply(Message::MediaSectionsRequirement(none));
+        }
     }
 
     pub(in crate::session) fn handle_sync_timeout(&mut self, core: &mut Core) -> Flow {
@@ -62,7 +68,7 @@ impl Live {
         {
             return Flow::Stay;
         }
-        // The Swift SDK waits for an offer, which needs a checkpoint. It would retry for two minutes.
+        // With two connections, the Swift SDK waits for an offer, which needs a checkpoint.
         if core.peers_pending && core.connected && core.sdk == Sdk::Swift as i32 {
             return leave::force_reconnect(core, LeaveReason::StateMismatch);
         }
@@ -82,18 +88,14 @@ impl Live {
         core: &mut Core,
         state: &proto::SyncState,
     ) {
-        // Once messages flow, a wrong number would only block their sender.
         if self.holds_data(core) {
-            for received in state
+            let reported = state
                 .datachannel_receive_states
                 .iter()
-                .take(RECEIVE_STATES_MAX)
-            {
-                self.note_received(
-                    ParticipantSid(received.publisher_sid.clone()),
-                    received.last_seq,
-                );
-            }
+                .take(RECEIVE_STATES_MAX);
+            let received =
+                reported.map(|one| (ParticipantSid(one.publisher_sid.clone()), one.last_seq));
+            core.data(data::Command::Received(received.collect()));
         }
         if self.unsynced.take().is_none() {
             return;
@@ -110,29 +112,12 @@ impl Live {
     }
 
     /// Whether data messages for the client wait for its peer connections or for its `SyncState`.
-    pub(in crate::session) fn holds_data(&self, core: &Core) -> bool {
+    fn holds_data(&self, core: &Core) -> bool {
         core.peers_pending
             || self
                 .unsynced
                 .is_some_and(|state| state != Unsynced::Overdue)
                 && needs_exact_replay(&self.me.client)
-    }
-
-    /// Buffers a data message after a takeover, until the client has reported which messages it
-    /// already received. Drops a lossy message, because that wait can take seconds.
-    pub(in crate::session) fn hold(&mut self, core: &mut Core, message: Arc<DataOut>) {
-        if message.channel.is_lossy() {
-            core.discards.overflowed_data += 1;
-            return;
-        }
-        self.buffered_bytes += message.payload.len();
-        self.buffered.push_back(message);
-        while self.buffered_bytes > core.config.limits.data_queue_bytes_max
-            && let Some(oldest) = self.buffered.pop_front()
-        {
-            self.buffered_bytes -= oldest.payload.len();
-            core.discards.overflowed_data += 1;
-        }
     }
 
     /// Creates the peer connections, tracks and subscriptions in the media engine after a takeover.
@@ -168,17 +153,9 @@ impl Live {
         self.release_held(core);
     }
 
-    fn release_held(&mut self, core: &mut Core) {
-        if self.holds_data(core) {
-            return;
-        }
-        self.buffered_bytes = 0;
-        let mut buffered: Vec<_> = std::mem::take(&mut self.buffered).into();
-        // Sort by sequence number. A replayed message can arrive after newer ones, and would
-        // otherwise be dropped as a duplicate.
-        buffered.sort_by_key(|message| message.sequence);
-        for message in buffered {
-            self.handle_room_data(core, &message);
+    fn release_held(&self, core: &mut Core) {
+        if !self.holds_data(core) {
+            core.data(data::Command::Release);
         }
     }
 }

@@ -234,17 +234,13 @@ fn takeover_restores_peer_connections_if_the_client_sends_its_offer_before_sync_
 }
 
 /// Builds a reliable message from another participant. Its payload is its sequence number.
-fn data_from(from: &ParticipantSid, sequence: u32) -> Input<'static> {
-    Input::Data(Arc::new(DataOut {
+fn data_from(from: &ParticipantSid, sequence: u32) -> Arc<DataOut> {
+    Arc::new(DataOut {
         from: from.clone(),
         from_identity: "bob".into(),
-        sender: Default::default(),
-        channel: Channel::Reliable,
-        destinations: Vec::new(),
         sequence,
-        content: 2,
-        payload: Bytes::copy_from_slice(&[sequence as u8]),
-    }))
+        ..DataOut::new(Channel::Reliable, 2, vec![sequence as u8].into())
+    })
 }
 
 /// Reports `last_seq` for sender `from` in a `SyncState`, then opens the reliable channel.
@@ -264,12 +260,8 @@ fn sync_and_open(world: &mut World, client_id: usize, from: &ParticipantSid, las
 
 /// Returns the payloads delivered to a client since the last call.
 fn delivered(world: &mut World, client_id: usize) -> Vec<u8> {
-    let commands = world.clients[client_id].take_media().into_iter();
-    let payloads = commands.filter_map(|command| match command {
-        media::Command::SendData { payload, .. } => Some(payload[0]),
-        _ => None,
-    });
-    payloads.collect()
+    let sent = world.clients[client_id].host.sent.drain(..);
+    sent.map(|(_, payload)| payload[0]).collect()
 }
 
 /// Starts a takeover of alice. Returns the test fixture, the new session's index and bob's sid.
@@ -289,30 +281,30 @@ fn takeover_buffers_data_messages_until_the_client_sends_sync_state() {
     let message = |sequence: u32| data_from(&from, sequence);
     // Deliver message 3 first, and then messages 1 to 3 as replayed by bob's node.
     for sequence in [3, 1, 2, 3] {
-        world.input(next, message(sequence));
+        world.receive_data(next, &message(sequence));
     }
     world.input(next, Input::Claimed(Box::default()));
-    world.input(next, message(4));
-    assert!(world.clients[next].take_media().is_empty());
+    world.receive_data(next, &message(4));
+    assert!(delivered(&mut world, next).is_empty());
     sync_and_open(&mut world, next, &from, 1);
     assert_eq!(delivered(&mut world, next), [2, 3, 4]);
     // New messages (7, 8) arrive before the older messages that another node replays.
     let sent = |world: &mut World| delivered(world, next);
     for sequence in [7, 8, 5, 5] {
-        world.input(next, message(sequence));
+        world.receive_data(next, &message(sequence));
     }
     assert_eq!(sent(&mut world), [5]);
-    world.input(next, message(6));
+    world.receive_data(next, &message(6));
     assert_eq!(sent(&mut world), [6, 7, 8]);
     // Skip 9 and 10, as if they were addressed to other participants. The session delivers 11 and
     // 12 when it stops waiting for the gap to fill.
     for sequence in [12, 11] {
-        world.input(next, message(sequence));
+        world.receive_data(next, &message(sequence));
     }
     assert!(sent(&mut world).is_empty());
     world.advance(Duration::from_secs(1));
     assert_eq!(sent(&mut world), [11, 12]);
-    world.input(next, message(20));
+    world.receive_data(next, &message(20));
     assert_eq!(sent(&mut world), [20], "reordering has ended");
 }
 
@@ -320,17 +312,23 @@ fn takeover_buffers_data_messages_until_the_client_sends_sync_state() {
 fn new_home_buffers_data_after_a_sequence_gap_until_other_nodes_finish_resending() {
     for answers in [true, false] {
         let (mut world, next, from) = begin_takeover_of_alice();
-        world.input(next, Input::ReplaysPending(true));
+        world.clients[next]
+            .port
+            .reader
+            .set_awaits_replay(world.now, true);
         world.input(next, Input::Claimed(Box::default()));
         sync_and_open(&mut world, next, &from, 1);
         for sequence in [3, 5] {
-            world.input(next, data_from(&from, sequence));
+            world.receive_data(next, &data_from(&from, sequence));
         }
         world.advance(Duration::from_secs(4));
-        world.input(next, data_from(&from, 2));
+        world.receive_data(next, &data_from(&from, 2));
         assert_eq!(delivered(&mut world, next), [2, 3]);
         if answers {
-            world.input(next, Input::ReplaysPending(false));
+            world.clients[next]
+                .port
+                .reader
+                .set_awaits_replay(world.now, false);
         }
         world.advance(Duration::from_millis(if answers { 1 } else { 1_000 }));
         assert_eq!(delivered(&mut world, next), [5], "4 was meant for others");
@@ -346,10 +344,56 @@ fn resuming_client_gets_no_duplicate_data_messages_even_from_a_sender_that_has_l
     world.input(next, Input::Claimed(Box::default()));
     let left = ParticipantSid("PA_left".into());
     for sequence in 1..=3 {
-        world.input(next, data_from(&left, sequence));
+        world.receive_data(next, &data_from(&left, sequence));
     }
     sync_and_open(&mut world, next, &left, 2);
     assert_eq!(delivered(&mut world, next), [3]);
+}
+
+#[test]
+fn calls_of_the_server_api_through_different_nodes_are_replayed_in_their_order() {
+    let (mut world, next, from) = begin_takeover_of_alice();
+    world.input(next, Input::Claimed(Box::default()));
+    sync_and_open(&mut world, next, &from, 0);
+    for (origin, sequence, time) in [
+        ("B", 1, 2),
+        ("B", 2, 4),
+        ("A", 1, 1),
+        ("A", 2, 3),
+        ("B", 1, 2),
+    ] {
+        let origin = origin.into();
+        let message = DataOut {
+            sequence,
+            counter: Some(crate::data::Counter { origin, time }),
+            ..DataOut::new(Channel::Reliable, 2, vec![time as u8].into())
+        };
+        world.receive_data(next, &Arc::new(message));
+    }
+    world.advance(Duration::from_secs(1));
+    assert_eq!(delivered(&mut world, next), [1, 2, 3, 4]);
+}
+
+#[test]
+fn moved_client_joins_again_if_a_message_that_it_lacks_did_not_fit() {
+    for (last_seq, is_overrun) in [(0, true), (50, false)] {
+        let (mut world, next, from) = begin_takeover_of_alice();
+        let payload = Bytes::from(vec![0; 200_000]);
+        for sequence in 1..=100 {
+            let message = DataOut {
+                payload: payload.clone(),
+                ..(*data_from(&from, sequence)).clone()
+            };
+            world.receive_data(next, &Arc::new(message));
+        }
+        world.input(next, Input::Claimed(Box::default()));
+        sync_and_open(&mut world, next, &from, last_seq);
+        assert_eq!(world.clients[next].host.is_overrun, is_overrun);
+        assert_eq!(
+            delivered(&mut world, next).len(),
+            if is_overrun { 0 } else { 50 }
+        );
+    }
 }
 
 #[test]
@@ -763,9 +807,12 @@ fn settled_session_buffers_data_while_a_senders_previous_home_may_have_older_mes
     world.input(next, Input::Claimed(Box::default()));
     sync_and_open(&mut world, next, &from, 1);
     world.advance(Duration::from_secs(6));
-    world.input(next, Input::ReplaysPending(true));
+    world.clients[next]
+        .port
+        .reader
+        .set_awaits_replay(world.now, true);
     for sequence in [3, 2] {
-        world.input(next, data_from(&from, sequence));
+        world.receive_data(next, &data_from(&from, sequence));
         world.advance(Duration::from_secs(1));
     }
     assert_eq!(delivered(&mut world, next), [2, 3]);

@@ -230,10 +230,9 @@ fn take(world: &mut World, clients: &mut [usize; 3], step: Step) {
                     target,
                     channel: Channel::Reliable,
                 },
-                MediaStep::Data(payload) => media::Event::Data {
-                    channel: Channel::Reliable,
-                    payload: payload.into(),
-                },
+                MediaStep::Data(payload) => {
+                    return world.send_packet(client_id(number), Channel::Reliable, payload.into());
+                }
                 MediaStep::Quality(number, quality) => media::Event::QualityWanted {
                     role: flotilla_model::track::CodecRole::ALL[number as usize % 2],
                     track: track(world, number),

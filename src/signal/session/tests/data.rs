@@ -17,7 +17,7 @@ fn packet(sequence: u32, to: &[&str], payload: &str) -> bytes::Bytes {
 }
 
 fn send(world: &mut World, client_id: usize, channel: Channel, payload: bytes::Bytes) {
-    world.media(client_id, media::Event::Data { channel, payload });
+    world.send_packet(client_id, channel, payload);
 }
 
 fn open(world: &mut World, client_id: usize) {
@@ -29,17 +29,14 @@ fn open(world: &mut World, client_id: usize) {
 }
 
 fn received(world: &mut World, client_id: usize) -> Vec<(Channel, proto::DataPacket)> {
-    let media = world.clients[client_id].take_media();
-    let packets = media.into_iter().filter_map(|command| match command {
-        media::Command::SendData {
-            channel, payload, ..
-        } => Some((
+    let sent = world.clients[client_id].host.sent.drain(..);
+    sent.map(|(channel, payload)| {
+        (
             channel,
             proto::DataPacket::decode(payload).expect("a packet"),
-        )),
-        _ => None,
-    });
-    packets.collect()
+        )
+    })
+    .collect()
 }
 
 fn payloads(world: &mut World, client_id: usize) -> Vec<String> {
@@ -103,15 +100,19 @@ fn data_messages_with_duplicate_or_older_sequence_numbers_are_dropped() {
         );
     }
     assert_eq!(payloads(&mut world, bob), ["a", "b", "d"]);
-    assert_eq!(world.clients[alice].session.discards().duplicate_data, 3);
+    assert_eq!(world.clients[alice].host.discards.duplicate, 3);
     // Pass an already delivered message to bob's session again, and check that it is dropped.
     let again = std::sync::Arc::clone(&world.data[0]);
-    world.input(bob, Input::Data(again));
+    world.receive_data(bob, &again);
     assert!(payloads(&mut world, bob).is_empty());
     // Messages without a sequence number are not deduplicated.
     send(&mut world, alice, Channel::Reliable, packet(0, &[], "x"));
     send(&mut world, alice, Channel::Reliable, packet(0, &[], "x"));
     assert_eq!(payloads(&mut world, bob), ["x", "x"]);
+    // The node numbers them instead, so a replay repeats none.
+    let again = std::sync::Arc::clone(&world.data[3]);
+    world.receive_data(bob, &again);
+    assert!(again.counter.is_some() && payloads(&mut world, bob).is_empty());
 }
 
 #[test]
@@ -158,9 +159,9 @@ fn unauthorized_and_malformed_data_packets_are_dropped() {
     send(&mut world, alice, Channel::DataTrack, packet(1, &[], "no"));
     send(&mut world, alice, Channel::Lossy, vec![0; 300 << 10].into());
     assert!(world.data.is_empty());
-    assert_eq!(world.clients[mute].session.discards().refused_data, 1);
-    let discards = world.clients[alice].session.discards();
-    assert_eq!((discards.refused_data, discards.malformed_data), (2, 2));
+    assert_eq!(world.clients[mute].host.discards.refused, 1);
+    let discards = world.clients[alice].host.discards;
+    assert_eq!((discards.refused, discards.malformed), (2, 2));
 }
 
 #[test]
@@ -202,6 +203,8 @@ fn agents_can_send_data_as_another_identity_and_hidden_participants_send_anonymo
         ("", 0)
     );
     assert_eq!(packet.participant_sid, "");
+    let boo = world.data.last().expect("sent");
+    assert!(boo.is_replayable() && !boo.shows_number());
 }
 
 #[test]
@@ -237,9 +240,7 @@ fn data_packets_can_address_recipients_by_participant_sid() {
 
 #[test]
 fn data_messages_are_queued_up_to_a_limit_until_the_data_channel_opens() {
-    let mut config = config();
-    config.limits.data_queue_bytes_max = 1000;
-    let mut world = World::with(config);
+    let mut world = World::new();
     let alice = world.join_default("alice");
     let bob = world.join_default("bob");
     for number in 1..=3 {
@@ -257,8 +258,8 @@ fn data_messages_are_queued_up_to_a_limit_until_the_data_channel_opens() {
     assert_eq!(payloads(&mut world, bob), ["1", "2", "3"]);
 
     let carol = world.join_default("carol");
-    for number in 4..=7 {
-        let payload = number.to_string().repeat(300);
+    for number in 4..=99 {
+        let payload = number.to_string().repeat(100_000);
         send(
             &mut world,
             alice,
@@ -268,14 +269,10 @@ fn data_messages_are_queued_up_to_a_limit_until_the_data_channel_opens() {
     }
     world.media(carol, media::Event::ChannelOpen { target, channel });
     let got = payloads(&mut world, carol);
-    assert!(
-        got.len() < 4 && got.last().is_some_and(|last| last.starts_with('7')),
-        "{got:?}"
-    );
-    assert_eq!(
-        world.clients[carol].session.discards().overflowed_data,
-        4 - got.len() as u64
-    );
+    assert!(got.len() < 96 && got.last().is_some_and(|last| last.starts_with("99")));
+    let host = &world.clients[carol].host;
+    assert_eq!(host.discards.overflowed, 96 - got.len() as u64);
+    assert!(!host.is_overrun, "a new client merely starts later");
 }
 
 #[test]
@@ -304,12 +301,8 @@ fn data_received_during_a_join_is_delivered_once_the_join_completes() {
     );
     let message = std::sync::Arc::clone(&world.data[0]);
     let dave = world.begin_join(claims("dave"), parameters(true));
-    let now = world.now;
-    world.clients[dave]
-        .session
-        .handle(now, Input::Data(std::sync::Arc::clone(&message)));
-    world.run();
-    world.input(dave, Input::Data(message));
+    world.receive_data(dave, &message);
+    world.receive_data(dave, &message);
     let target = Target::Publisher;
     let channel = Channel::Reliable;
     world.media(dave, media::Event::ChannelOpen { target, channel });
@@ -321,14 +314,6 @@ fn only_an_agents_text_and_encrypted_packets_are_sent_on_behalf_of_another_parti
     use proto::data_packet::Value;
     use proto::data_stream::{Header, TextHeader, header::ContentHeader};
 
-    /// The fields of protocol 20, which the crate `livekit-protocol` lacks.
-    #[derive(prost::Message)]
-    struct Identities {
-        #[prost(string, tag = "20")]
-        on_behalf_of: String,
-        #[prost(string, tag = "21")]
-        actual_sender: String,
-    }
     let header = |content| {
         Value::StreamHeader(Header {
             content_header: Some(content),
@@ -384,29 +369,24 @@ fn only_an_agents_text_and_encrypted_packets_are_sent_on_behalf_of_another_parti
             value: Some(sent.clone()),
             ..Default::default()
         };
-        let claimed = Identities {
-            on_behalf_of: "alice".into(),
-            actual_sender: "forged".into(),
+        let claimed = proto::DataPacket {
+            data_stream_on_behalf_of_identity: "alice".into(),
+            data_stream_actual_sender_identity: "forged".into(),
+            ..packet
         };
         send(
             &mut world,
             sender,
             Channel::Reliable,
-            [packet.encode_to_vec(), claimed.encode_to_vec()]
-                .concat()
-                .into(),
+            claimed.encode_to_vec().into(),
         );
-        let Some(media::Command::SendData { payload, .. }) = world.clients[bob].take_media().pop()
-        else {
-            panic!("no packet");
-        };
-        let packet = proto::DataPacket::decode(payload.clone()).expect("a packet");
-        let named = Identities::decode(payload).expect("a packet");
+        let (_, payload) = world.clients[bob].host.sent.pop().expect("a packet");
+        let packet = proto::DataPacket::decode(payload).expect("a packet");
         assert_eq!(
             [
                 packet.participant_identity,
-                named.on_behalf_of,
-                named.actual_sender
+                packet.data_stream_on_behalf_of_identity,
+                packet.data_stream_actual_sender_identity
             ],
             expected
         );

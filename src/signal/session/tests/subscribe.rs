@@ -65,6 +65,28 @@ fn client_without_auto_subscribe_receives_only_requested_tracks() {
 }
 
 #[test]
+fn track_beyond_the_fixed_limit_gets_one_error_and_starts_when_another_ends() {
+    let mut config = crate::fixture::config();
+    config.limits.subscriptions_max = 1;
+    let mut world = World::with(config);
+    let alice = world.join_default("alice");
+    let bob = world.join_default("bob");
+    let first = world.publish(alice, camera());
+    let second = world.publish(alice, microphone());
+    world.send_request(bob, subscription(&second, true));
+    let errors = world.clients[bob].take().into_iter();
+    let errors = errors.filter_map(|message| match message {
+        Message::SubscriptionResponse(response) => Some(response.track_sid),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(errors), [second.as_str()]);
+    world.clients[bob].take_media();
+    world.send_request(bob, subscription(&first, false));
+    assert!(matches!(&world.clients[bob].take_media()[..],
+        [media::Command::Unsubscribe { .. }, media::Command::Subscribe { track, .. }] if *track == second));
+}
+
+#[test]
 fn clients_are_notified_of_all_tracks_published_in_one_raft_entry() {
     let mut world = World::new();
     let alice = world.join_default("alice");

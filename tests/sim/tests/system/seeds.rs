@@ -1,10 +1,5 @@
 //! Checks that many random runs satisfy all invariants and reach a minimum coverage.
 
-use std::time::Instant;
-
-use sim::plan::Plan;
-use sim::run::{Record, run};
-
 use crate::seeds::run_checked;
 
 /// Number of seeds in the test suite.
@@ -17,6 +12,7 @@ fn simulations_with_random_faults_satisfy_all_invariants() {
     for (what, count, least) in [
         ("joins", coverage.joins, 2000),
         ("resumes", coverage.resumes, 1000),
+        ("ticks in which a resume waited", coverage.resume_waits, 100),
         ("takeovers", coverage.takeovers, 500),
         ("adoptions", coverage.adoptions, 500),
         ("proxied takeovers", coverage.proxied, 100),
@@ -45,22 +41,4 @@ fn simulations_with_random_faults_satisfy_all_invariants() {
     for (kind, name) in sim::plan::Kind::ALL {
         assert!(coverage.faults.contains_key(name), "no {kind:?} at all");
     }
-}
-
-#[test]
-fn simulation_invariants_hold_when_nodes_without_clients_pause_their_liveness_pings() {
-    let mut record = Record::default();
-    for seed in 0..SEEDS / 5 {
-        let plan = Plan {
-            clients: 0,
-            ..Plan::of_seed(seed)
-        };
-        record.add(&plan, run(&plan), Instant::now());
-    }
-    if let Some((plan, violation)) = record.failed.first() {
-        panic!("{violation}\n{plan}");
-    }
-    let coverage = &record.coverage;
-    let lost = coverage.nodes_lost.get("unreachable").copied().unwrap_or(0);
-    assert!(coverage.ping_pauses >= 10_000 && lost >= 20, "{coverage:?}");
 }

@@ -117,6 +117,37 @@ fn late_subscribers_of_an_encoder_start_at_its_last_key_frame_on_any_node() {
 }
 
 #[test]
+fn subscriber_of_an_encoder_continues_from_the_cache_after_a_pause() {
+    // The last pause outlasts a key frame.
+    for (nodes, pause_ms) in [(1, 30), (2, 30), (1, 2_000), (2, 2_000), (1, 6_000)] {
+        let mut world = encoder(nodes, true, 3_000);
+        subscribe(&mut world, 2);
+        let info = world.publisher_mut(1).info.clone();
+        (1..nodes).for_each(|node| world.route(&info, 0, node, 1));
+        for (before_ms, enabled) in [(100, false), (pause_ms, true)] {
+            world.run_ms(before_ms);
+            let mut settings = world.subscriber(2).settings;
+            settings.enabled = enabled;
+            let router = &mut world.nodes[nodes - 1].router;
+            router.set_settings(
+                world.now,
+                crate::command::PeerId(2),
+                &"TR_v".into(),
+                settings,
+            );
+        }
+        world.run_ms(2_500);
+        let late = world.subscriber(2);
+        assert_eq!((late.gaps(), late.repeated), (0, 0));
+        let newest = u64::from(late.assert_decodable().pop().expect("a frame").captured_ms);
+        assert!(
+            newest > 5_400 + pause_ms,
+            "{newest} after {pause_ms} ms on {nodes} nodes"
+        );
+    }
+}
+
+#[test]
 fn node_learns_that_a_publisher_ignores_plis() {
     let mut world = encoder(1, false, 4_000);
     subscribe(&mut world, 2);

@@ -7,7 +7,7 @@ const SERVER_KEY_EXCHANGE: u8 = 12;
 fn start(loss: f64, seed: u64) -> Net {
     let now = crate::test_epoch();
     let client = Client::passive(&BOTH, 1200);
-    let mut server = server(now, &client);
+    let mut server = server(&client);
     server.has_false_start = true;
     server.begin(now);
     Net::new(now, client, server, loss, seed)
@@ -32,7 +32,7 @@ fn node_sends_with_its_finished_but_exports_only_after_the_peers() {
     net.run_to_false_start();
     assert!(!net.client.connected && !net.server.is_connected());
     assert!(net.server.srtp().is_some() && net.server.export().is_none());
-    net.server.send(net.now, b"early").expect("has keys");
+    net.server.send(b"early").expect("has keys");
     net.connect().expect("connects");
     assert_eq!(net.client.data, ["early"]);
 
@@ -41,8 +41,8 @@ fn node_sends_with_its_finished_but_exports_only_after_the_peers() {
     assert_eq!(profile, SrtpProtectionProfile::Srtp_Aead_Aes_128_Gcm);
     let snapshot = net.server.export().expect("connected");
     assert_eq!(snapshot.sequence(), 2);
-    net.server = Dtls::import(net.now, certificate(), &snapshot, 0).expect("imports");
-    net.server.send(net.now, b"later").expect("connected");
+    net.server = Dtls::import(certificate(), &snapshot, 0).expect("imports");
+    net.server.send(b"later").expect("connected");
     net.settle();
     assert_eq!(net.client.data, ["early", "later"]);
 }
@@ -54,7 +54,7 @@ fn wrong_fingerprint_gets_no_keys() {
     net.run_to_false_start();
     assert_eq!(net.failure(), Some(WRONG_FINGERPRINT));
     assert!(!net.has_started_early() && net.server.srtp().is_none());
-    assert!(net.server.send(net.now, b"secret").is_err());
+    assert!(net.server.send(b"secret").is_err());
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn lost_finished_is_repaired_after_a_long_outage_with_much_early_data() {
     let end = net.now + Duration::from_secs(15);
     while net.now < end {
         for _ in 0..100 {
-            net.server.send(net.now, b"early").expect("has keys");
+            net.server.send(b"early").expect("has keys");
         }
         assert!(net.step());
         // The test's peer repeats its Finished only seven times, so it gets no further request.
@@ -109,7 +109,7 @@ fn false_start_completes_despite_packet_loss() {
     for seed in 0..100 {
         let mut net = start(0.1, seed);
         net.run_to_false_start();
-        net.server.send(net.now, b"early").expect("has keys");
+        net.server.send(b"early").expect("has keys");
         net.connect().unwrap_or_else(|| panic!("seed {seed}"));
     }
 }

@@ -383,7 +383,6 @@ fn codec_missing_from_subscriber_answer_is_reported_as_unsupported_once() {
     assert!(fixture.negotiation.send_sections().is_empty());
     // The section is released and reused for a track with a supported codec.
     assert!(answer(&mut fixture).mid_to_track.is_empty());
-    fixture.now += REUSE_DELAY;
     fixture.subscribe("TR_V2", Kind::Video);
     let written = answer(&mut fixture);
     assert_eq!(written.mid_to_track.get("1"), Some(&"TR_V2".into()));

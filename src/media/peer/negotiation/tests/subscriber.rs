@@ -65,7 +65,7 @@ fn negotiate(fixture: &mut Fixture) -> (Description, LocalDescription) {
 }
 
 #[test]
-fn freed_media_section_is_reused_after_a_delay_with_a_new_ssrc() {
+fn freed_media_section_is_reused_with_a_new_ssrc() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
     fixture.subscribe("TR_VC1", Kind::Video);
     let (offer, _) = negotiate(&mut fixture);
@@ -74,18 +74,12 @@ fn freed_media_section_is_reused_after_a_delay_with_a_new_ssrc() {
     let (offer, written) = negotiate(&mut fixture);
     assert_eq!(offer.sections[1].direction, Direction::Inactive);
     assert!(written.mid_to_track.is_empty());
-    // The client may still be removing the first track, so its section is not reused yet.
-    fixture.subscribe("TR_VC2", Kind::Video);
-    let (offer, written) = negotiate(&mut fixture);
-    assert_eq!(offer.sections.len(), 3);
-    assert_eq!(written.mid_to_track.get("2"), Some(&"TR_VC2".into()));
-    fixture.now += REUSE_DELAY;
     fixture.subscribe("TR_VC3", Kind::Video);
     let (offer, written) = negotiate(&mut fixture);
-    assert_eq!(offer.sections.len(), 3);
+    assert_eq!(offer.sections.len(), 2);
     assert_ne!(offer.sections[1].ssrcs[0].ssrc, first);
     assert_eq!(written.mid_to_track.get("1"), Some(&"TR_VC3".into()));
-    assert_eq!(fixture.negotiation.send_sections().len(), 2);
+    assert_eq!(fixture.negotiation.send_sections().len(), 1);
 }
 
 #[test]
@@ -101,13 +95,13 @@ fn pion_client_gets_a_new_media_section_for_each_track() {
         assert_eq!(written.mid_to_track.get(mid), Some(&track.into()));
         fixture.unsubscribe(track);
         negotiate(&mut fixture);
-        fixture.now += 2 * REUSE_DELAY;
     }
 }
 
 #[test]
-fn freed_media_section_is_reused_immediately_at_the_section_limit() {
+fn pion_clients_media_section_is_reused_at_the_section_limit() {
     let mut fixture = Fixture::new(PeerRole::Subscriber);
+    fixture.negotiation.quirks.forgets_codecs = true;
     fixture.negotiation.limits.sections_max = 2;
     fixture.subscribe("TR_VC1", Kind::Video);
     negotiate(&mut fixture);
@@ -141,6 +135,34 @@ fn server_offers_are_debounced_and_rate_limited() {
     fixture.now += OFFER_INTERVAL_MIN;
     fixture.unsubscribe("TR_VC3");
     assert_eq!(wait(&mut fixture), (DEBOUNCE, 4), "the interval has passed");
+    for number in 4..=99 {
+        fixture.subscribe(&format!("TR_VC{number}"), Kind::Video);
+    }
+    assert_eq!(wait(&mut fixture), (OFFER_INTERVAL_MIN, 99));
+    fixture.subscribe("TR_VC100", Kind::Video);
+    let growing = Duration::from_millis(1960);
+    assert_eq!(wait(&mut fixture), (growing, 100), "the room keeps growing");
+    fixture.now += 2 * growing;
+    fixture.subscribe("TR_VC101", Kind::Video);
+    assert_eq!(wait(&mut fixture), (DEBOUNCE, 101), "a single change");
+    fixture.unsubscribe("TR_VC101");
+    assert_eq!(wait(&mut fixture), (Duration::from_millis(600), 101));
+}
+
+#[test]
+fn client_receives_a_thousand_tracks_and_no_more() {
+    let mut fixture = Fixture::new(PeerRole::Subscriber);
+    let now = fixture.now;
+    let taken = (0..=1000).filter(|number| {
+        let track = format!("TR_{number}").into();
+        let formats = Some(Format::Opus);
+        (fixture.negotiation).subscribe(now, &track, "PA_a|TR", Kind::Audio, formats)
+    });
+    assert_eq!(taken.count(), 1000);
+    negotiate(&mut fixture);
+    let sections = fixture.negotiation.send_sections();
+    let ssrcs: IdSet<_> = sections.iter().map(|section| section.ssrc).collect();
+    assert_eq!(ssrcs.len(), 1000);
 }
 
 #[test]
@@ -306,4 +328,27 @@ proptest! {
             fixture.due();
         }
     }
+}
+
+#[test]
+fn only_a_large_change_that_no_media_waits_for_may_queue() {
+    let mut fixture = Fixture::new(PeerRole::Subscriber);
+    let queues = |fixture: &mut Fixture| {
+        fixture.now += Duration::from_secs(5);
+        fixture.negotiation.large_change(fixture.now)
+    };
+    negotiate(&mut fixture);
+    (0..40).for_each(|number| fixture.subscribe(&format!("TR_{number}"), Kind::Audio));
+    assert_eq!(queues(&mut fixture), None, "the first tracks");
+    negotiate(&mut fixture);
+    assert_eq!(queues(&mut fixture), None, "no change");
+    fixture.subscribe("TR_40", Kind::Audio);
+    assert_eq!(queues(&mut fixture), Some(41));
+    fixture.negotiation.defer(fixture.now);
+    assert_eq!(fixture.negotiation.poll_due(fixture.now), None);
+    fixture.negotiation.restart(fixture.now);
+    assert_eq!(queues(&mut fixture), None, "an ICE restart");
+    negotiate(&mut fixture);
+    fixture.unsubscribe("TR_40");
+    assert_eq!(queues(&mut fixture), Some(40));
 }

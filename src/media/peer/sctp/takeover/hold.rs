@@ -16,8 +16,8 @@ use super::tracker::AssociationState;
 use crate::peer::sctp::wire::{self, Data, SACK, is_before};
 use crate::peer::sctp::{DeliveryToken, Sctp, SctpEvent};
 
-/// How long an update waits for messages to replicate. It exceeds the interval of a link's batches.
-const REPLICATION_WAIT: Duration = Duration::from_millis(25);
+/// How long an update waits for messages to replicate. A link sends their copies just after each tick.
+const REPLICATION_WAIT: Duration = crate::tick::TICK;
 /// Interval of further updates while a SACK waits. Each lets the node choose the standbys again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long [`Confirmation::Needless`] holds.

@@ -17,7 +17,8 @@ pub(super) const BYTES_MAX: usize = 3584 * 1024;
 const CHUNK_OVERHEAD: usize = 256;
 /// The payload of a placeholder: a DCEP message of the reserved type (RFC 8832 §8.2.1).
 pub(crate) const PLACEHOLDER: [u8; 1] = [0];
-/// The payload protocol identifiers of DCEP and of empty messages (RFC 8831 §8). Any other one carries a message.
+/// The payload protocol identifiers of DCEP and of empty messages (RFC 8831 §8). Any other one carries a message,
+/// also the 0 that Pion can send (`tests/upstream/pion-sctp-forgets-default-payload-type.sh`).
 const WITHOUT_CONTENT: [u32; 3] = [wire::DCEP, 56, 57];
 
 /// A position in a client's SCTP stream, with the received chunks whose messages are not yet replicated.

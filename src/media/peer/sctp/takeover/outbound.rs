@@ -89,6 +89,12 @@ impl Outbound {
         }
     }
 
+    /// Writes a FORWARD TSN that is out of date. It skips nothing, and triggers an immediate SACK (RFC 3758 §3.6).
+    pub(super) fn write_probe(&self, packet: &mut Packet) {
+        let outdated = self.skipped_to(self.pending_skips + 2);
+        packet.push(wire::FORWARD_TSN, &outdated.to_be_bytes());
+    }
+
     /// Returns the last TSN that was skipped `back` takeovers ago, where 0 means this takeover. The
     /// skipped ranges are contiguous, because a node sends no data until its FORWARD TSN is
     /// acknowledged.

@@ -123,16 +123,13 @@ impl Sctp {
             self.custom.clone_from(ids);
         }
         self.resumable = previous.or(self.resumable.take());
-        let stored = self.resumable.as_ref().map(|it| it.state.channels);
-        let ids = CHANNELS
-            .into_iter()
-            .zip(stored.flatten().unwrap_or_default());
+        let stored = self.resumable.as_ref().and_then(|it| it.state.channels);
+        let ids = CHANNELS.into_iter().zip(stored.unwrap_or_default());
         let mut channels: Vec<_> = ids
             .filter_map(|(channel, id)| Some((channel, id?)))
             .collect();
         channels.extend(reported);
-        // Version 0.1.0 stores no ids.
-        if stored == Some(None) || !channels.is_empty() {
+        if !channels.is_empty() {
             channels.extend(self.planned_channels());
         }
         if self.current.is_some() {

@@ -5,6 +5,8 @@
 //! `outbound` and `inbound` then translate the sequence numbers of each packet. A FORWARD TSN (RFC
 //! 3758) makes the client skip all numbers that the previous home may have used. The restore
 //! completes when the client acknowledges this skip. Any failure falls back to `restart`.
+//!
+//! The skip hides which messages the client has. If that matters, an outdated FORWARD TSN first asks for a SACK.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -67,6 +69,8 @@ struct PendingRestore {
     session: Session,
     retransmit: Option<(Instant, Duration)>,
     until: Instant,
+    /// Whether the skip waits for a SACK.
+    is_probing: bool,
 }
 
 /// An association restored from the previous home's snapshot.
@@ -103,6 +107,7 @@ impl RestoredAssociation {
         channels: &[(Channel, u16)],
         endpoint: &mut Endpoint,
         config: TransportConfig,
+        is_probing: bool,
     ) -> Option<(Self, AssociationState)> {
         let PreviousAssociation {
             mut state,
@@ -132,6 +137,7 @@ impl RestoredAssociation {
                 session,
                 retransmit: Some((now + RTO_INITIAL, RTO_INITIAL)),
                 until: now + RESTORE_TIMEOUT,
+                is_probing,
             }),
             outbound,
             inbound: Inbound::new(&state, reliable, log),
@@ -201,6 +207,12 @@ impl RestoredAssociation {
                     let Some(cumulative) = chunk.u32(4) else {
                         continue;
                     };
+                    if let Some(pending) = &mut self.pending
+                        && std::mem::take(&mut pending.is_probing)
+                    {
+                        pending.retransmit = Some((now + RTO_INITIAL, RTO_INITIAL));
+                        self.push_skip();
+                    }
                     match (self.outbound.compare_to_skip(cumulative), &self.pending) {
                         (Ordering::Less, _) => continue,
                         (Ordering::Equal, Some(_)) => outcome = Outcome::Accepted,
@@ -340,7 +352,11 @@ impl RestoredAssociation {
 
     fn push_skip(&mut self) {
         let mut packet = Packet::new(self.client_tag);
-        self.outbound.write_skip(&mut packet);
+        if self.pending.as_ref().is_some_and(|one| one.is_probing) {
+            self.outbound.write_probe(&mut packet);
+        } else {
+            self.outbound.write_skip(&mut packet);
+        }
         self.outbox.extend(packet.finish());
     }
 
@@ -364,10 +380,11 @@ impl Sctp {
     ) -> bool {
         let endpoint = &mut self.endpoint;
         let limits = &self.limits;
+        let is_probing = self.delivered.is_in_doubt();
         let log = self.hold.log();
         let begun = contain("sctp", || {
             let config = transport_config(limits);
-            RestoredAssociation::begin(now, previous, log, channels, endpoint, config)
+            RestoredAssociation::begin(now, previous, log, channels, endpoint, config, is_probing)
         });
         let Ok(Some((restored, state))) = begun else {
             return false;

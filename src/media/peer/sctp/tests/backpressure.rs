@@ -57,7 +57,7 @@ fn reliable_messages_to_a_briefly_unresponsive_client_are_queued_without_blockin
         let share = backlog.add(1000);
         let sent = link
             .server
-            .send_shared(link.now, Channel::Reliable, message, Some(share));
+            .send_shared(link.now, Channel::Reliable, message, Some(share), None);
         assert_eq!(sent, Ok(()));
     }
     assert!(backlog.bytes() > Backlog::FULL);
@@ -95,9 +95,9 @@ fn slow_consumer_loses_messages_instead_of_blocking_senders() {
             }
             let message = numbered(sent).into();
             let share = backlog.add(1000);
-            let result = link
-                .server
-                .send_shared(link.now, Channel::Reliable, message, Some(share));
+            let result =
+                link.server
+                    .send_shared(link.now, Channel::Reliable, message, Some(share), None);
             assert_eq!(result, Ok(()));
             sent += 1;
         }
@@ -180,7 +180,7 @@ fn slow_consumer_loses_nothing_and_blocks_no_sender_without_a_threshold() {
         let share = Some(backlog.add(1000));
         let sent = link
             .server
-            .send_shared(link.now, Channel::Reliable, message, share);
+            .send_shared(link.now, Channel::Reliable, message, share, None);
         assert_eq!(sent, Ok(()));
     }
     // One packet per 125 ms is about 64 kbit/s.

@@ -114,6 +114,7 @@ pub(super) struct Link {
     pub(super) loss: f64,
     rng: ChaCha8Rng,
     pub(super) opened: Vec<Channel>,
+    pub(super) sent: Vec<SentMessage>,
     pub(super) received: Vec<(Channel, Bytes)>,
     /// If set, collects the delivery tokens instead of dropping them. The messages then count as
     /// undelivered, as if the recipients had stalled.
@@ -134,6 +135,7 @@ impl Link {
             loss: 0.0,
             rng: ChaCha8Rng::seed_from_u64(1),
             opened: Vec::new(),
+            sent: Vec::new(),
             received: Vec::new(),
             retained_tokens: None,
             standby: Default::default(),
@@ -160,6 +162,7 @@ impl Link {
         while let Some(event) = self.server.poll_event() {
             match event {
                 SctpEvent::Open(channel) => self.opened.push(channel),
+                SctpEvent::Sent(sent) => self.sent.push(sent),
                 SctpEvent::Overrun => unreachable!("the client reads"),
                 SctpEvent::Log(update) => self
                     .standby

@@ -146,6 +146,58 @@ fn in_flight_messages_arrive_once_and_in_order_after_takeover() {
 }
 
 #[test]
+fn messages_to_the_client_arrive_once_although_the_checkpoint_predates_them() {
+    let send = |link: &mut Link, sequences: std::ops::RangeInclusive<u32>| {
+        for sequence in sequences {
+            let origin = "API".into();
+            let number = Arc::new(MessageNumber { origin, sequence });
+            let tracking = Some(Tracking {
+                number,
+                is_reported: true,
+            });
+            let message = Bytes::from(vec![sequence as u8; 500]);
+            let sent =
+                link.server
+                    .send_shared(link.now, Channel::Reliable, message, None, tracking);
+            sent.expect("queued");
+        }
+    };
+    // The first probe may be lost.
+    for (arrived, losses) in [(0, 0), (3, 0), (6, 0), (3, 1)] {
+        let mut link = Link::ready();
+        let state = link.state();
+        let tag = state.our_tag;
+        let before = link.browser.received.len();
+        send(&mut link, 1..=arrived);
+        link.run(TIMEOUT, |link| {
+            link.browser.received.len() == before + arrived as usize
+        });
+        send(&mut link, arrived + 1..=6);
+        link.kill(state, 0);
+        link.outage(Duration::from_millis(300));
+        link.server.delivered.restore(tag, &link.sent);
+        link.losses = losses;
+        link.server.begin(link.now);
+        send(&mut link, 1..=7);
+        link.run(TIMEOUT, |link| {
+            link.browser
+                .received
+                .last()
+                .is_some_and(|(_, last)| last[0] == 7)
+        });
+        let received = link.browser.received[before..]
+            .iter()
+            .map(|(_, message)| message[0]);
+        assert_eq!(
+            Vec::from_iter(received),
+            [1, 2, 3, 4, 5, 6, 7],
+            "{arrived} had arrived"
+        );
+        assert_eq!(link.browser.restarts, 0);
+    }
+}
+
+#[test]
 fn takeover_from_a_stale_checkpoint_loses_no_message() {
     let mut link = Link::ready();
     let state = link.state();

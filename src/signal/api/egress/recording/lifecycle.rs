@@ -9,7 +9,9 @@ use flotilla_model::operation::{Operation, Recorded, Stage};
 use flotilla_model::participant::Participant;
 use flotilla_model::room::Room;
 
-use super::{Change, Content, FileInfo, LIMIT_REACHED, Plan, STOPPED, info_of, with_suffix};
+use super::{
+    Change, Content, FileInfo, LIMIT_REACHED, Plan, STOPPED, has_ended_for, info_of, with_suffix,
+};
 use crate::api::Code;
 use crate::api::step::Context;
 use crate::convert::nanos;
@@ -147,7 +149,7 @@ pub fn own_name(context: Context<'_>, egress: &Operation, plan: &Plan) -> Option
             || (context.state.open_operations().values())
                 .any(|other| other.id != egress.id && has_same_path(other).is_some())
     } else {
-        egress.stage == Stage::Ending && file.size == 0 && info.details.contains(DUPLICATE)
+        egress.stage == Stage::Ending && file.size == 0 && has_ended_for(&info, DUPLICATE)
     };
     (is_taken && !file.filename.contains(egress.id.as_str()))
         .then(|| with_suffix(&file.filename, egress.id.as_str()))

@@ -39,9 +39,19 @@ impl Disk {
     /// Returns the free bytes above the reserve, which is for the Raft log and other programs.
     #[must_use]
     pub fn spare_bytes(self, config: &RecordingConfig) -> u64 {
+        (self.free).saturating_sub(config.min_free_bytes.unwrap_or(self.default_reserve()))
+    }
+
+    /// Whether the disk of the data directory takes a file of a spool. A setting can only raise its reserve.
+    #[must_use]
+    pub fn can_spool(self, bytes: usize, config: &RecordingConfig) -> bool {
+        let reserve = (self.default_reserve()).max(config.min_free_bytes.unwrap_or(0));
+        self.free.saturating_sub(reserve) >= bytes as u64
+    }
+
+    fn default_reserve(self) -> u64 {
         let [least, most] = RESERVE_BYTES;
-        let reserve = config.min_free_bytes;
-        (self.free).saturating_sub(reserve.unwrap_or((self.size / 10).clamp(least, most)))
+        (self.size / 10).clamp(least, most)
     }
 }
 
@@ -162,6 +172,26 @@ mod tests {
                 Disk { free: size, size }.spare_bytes(&config),
                 size - reserve
             );
+        }
+    }
+
+    #[test]
+    fn no_setting_lets_a_spool_take_the_reserve_of_the_log() {
+        let disk = Disk {
+            free: 900 * MB,
+            size: 8000 * MB,
+        };
+        for (setting, room) in [
+            (None, 100 * MB),
+            (Some(0), 100 * MB),
+            (Some(890 * MB), 10 * MB),
+        ] {
+            let config = RecordingConfig {
+                min_free_bytes: setting,
+                ..RecordingConfig::default()
+            };
+            let takes = [room, room + 1].map(|bytes| disk.can_spool(bytes as usize, &config));
+            assert_eq!(takes, [true, false]);
         }
     }
 

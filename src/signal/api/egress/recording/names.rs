@@ -244,7 +244,6 @@ mod tests {
                 None => Content::Mix(Default::default(), 0),
             },
             is_mp4: false,
-            is_new: false,
             store: None,
             has_default_store: false,
             has_manifest: true,

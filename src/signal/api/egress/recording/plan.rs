@@ -51,8 +51,6 @@ pub struct Plan {
     pub(super) filepath: String,
     /// Whether a file without video is MP4, and not Ogg.
     pub(super) is_mp4: bool,
-    /// Whether nodes of version 0.1.0 refuse the request.
-    pub(super) is_new: bool,
 }
 
 fn require(holds: bool, otherwise: Refusal) -> Result<(), Refusal> {
@@ -66,7 +64,6 @@ macro_rules! plan {
             content: $content,
             has_default_store: false,
             is_mp4: false,
-            is_new: false,
             has_manifest: !$file.disable_manifest,
             filepath: $file.filepath.clone(),
             store: match $store {
@@ -134,7 +131,6 @@ impl Plan {
         if let Some(store) = default.and_then(|own| own.instead_of(plan.store.as_ref())) {
             plan.store = Some(store);
             plan.has_default_store = true;
-            plan.is_new = true;
         } else if let Some(store) = &plan.store {
             require(
                 store.has_credentials(),
@@ -212,7 +208,6 @@ impl Plan {
         )?;
         Ok(Self {
             is_mp4,
-            is_new: true,
             ..Self::of_file(content, file)?
         })
     }
@@ -230,14 +225,7 @@ impl Plan {
                 || options.audio_codec == 0 && !is_mp4,
             "its audio_codec is not OPUS",
         )?;
-        let is_new = is_mp4
-            || ![0, 44_100, 48_000].contains(&options.audio_frequency)
-            || !matches!(options.audio_bitrate, 0 | 32..=510);
-        Ok(Self {
-            is_mp4,
-            is_new,
-            ..self
-        })
+        Ok(Self { is_mp4, ..self })
     }
 
     fn of_unified(request: proto::StartEgressRequest) -> Result<Self, Refusal> {

@@ -23,7 +23,7 @@ fn taken_over(client: JoinParameters, has_checkpoint: bool) -> (World, usize) {
     world.join(claims("alice"), client.clone());
     let next = world.begin_adopt("alice", client);
     for sequence in 1..=4 {
-        world.input(next, data_from(&"PA_bob".into(), sequence));
+        world.receive_data(next, &data_from(&"PA_bob".into(), sequence));
     }
     let claimed = Claimed {
         delivered: vec![("PA_bob".into(), 2)],
@@ -55,7 +55,7 @@ fn wrong_numbers_in_a_late_sync_state_block_no_sender() {
     let (mut world, next) = taken_over(client_of(Sdk::Android, ""), true);
     world.media(next, OPEN);
     sync_and_open(&mut world, next, &"PA_bob".into(), 1_000);
-    world.input(next, data_from(&"PA_bob".into(), 5));
+    world.receive_data(next, &data_from(&"PA_bob".into(), 5));
     assert_eq!(delivered(&mut world, next), [3, 4, 5]);
 }
 
@@ -82,6 +82,27 @@ fn swift_client_without_a_checkpoint_joins_again_instead_of_waiting_for_an_offer
         leave(&world, next).map(proto::LeaveRequest::action),
         Some(Action::Reconnect)
     );
+}
+
+#[test]
+fn swift_client_with_one_connection_is_asked_for_an_offer_and_stays() {
+    for (sdk, is_asked) in [(Sdk::Swift, true), (Sdk::Android, false)] {
+        let client = JoinParameters {
+            single_peer_connection: true,
+            ..client_of(sdk, "")
+        };
+        let (mut world, next) = taken_over(client, true);
+        let asks = Message::MediaSectionsRequirement(Default::default());
+        assert_eq!(world.clients[next].take().contains(&asks), is_asked);
+        let offer = proto::SessionDescription {
+            r#type: "offer".into(),
+            sdp: "v=0".into(),
+            ..Default::default()
+        };
+        world.send_request(next, ClientMessage::Offer(offer));
+        world.advance(Duration::from_secs(5));
+        assert_eq!(leave(&world, next), None);
+    }
 }
 
 #[test]

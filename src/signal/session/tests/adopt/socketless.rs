@@ -51,7 +51,7 @@ fn standby_delivers_data_before_the_resume_which_changes_no_epoch() {
     world.media(next, CONNECTED);
     world.media(next, OPEN);
     world.advance(Duration::from_secs(140));
-    world.input(next, data_from(&"PA_bob".into(), 1));
+    world.receive_data(next, &data_from(&"PA_bob".into(), 1));
     assert_eq!(delivered(&mut world, next), [1]);
     world.resume(next, client_of(Sdk::Go, ""));
     let replies = world.clients[next].take();
@@ -122,6 +122,19 @@ fn prompt_that_can_pause_a_connection_waits_for_a_new_track() {
 }
 
 #[test]
+fn client_with_only_one_resume_gets_no_prompt_before_its_ping_timeout() {
+    for sdk in [Sdk::Swift, Sdk::Flutter] {
+        let (mut world, alice, _) = call(sdk);
+        world.input(alice, Input::ForwarderLost);
+        world.join_default("bob");
+        world.advance(Duration::from_secs(19));
+        assert_eq!(withheld(&mut world, alice), None);
+        world.advance(Duration::from_secs(1));
+        assert!(withheld(&mut world, alice).is_some());
+    }
+}
+
+#[test]
 fn track_from_just_before_the_loss_of_a_forwarder_prompts_unless_the_client_has_sent_a_request() {
     for has_request in [false, true] {
         let (mut world, alice, _) = call(Sdk::Go);
@@ -171,14 +184,14 @@ fn client_that_drops_no_repeats_gets_messages_before_its_resume_only_after_the_l
     world.media(next, CONNECTED);
     world.media(next, OPEN);
     world.advance(Duration::from_secs(10));
-    world.input(next, data_from(&"PA_bob".into(), 1));
+    world.receive_data(next, &data_from(&"PA_bob".into(), 1));
     assert!(delivered(&mut world, next).is_empty());
     let session = &mut world.clients[next].session;
     let Phase::Live(live) = &mut session.phase else {
         panic!("the session is not live");
     };
     live.run_socketless(&mut session.core, Loss::Region);
-    world.input(next, data_from(&"PA_bob".into(), 2));
+    world.receive_data(next, &data_from(&"PA_bob".into(), 2));
     assert_eq!(delivered(&mut world, next), [1, 2]);
 }
 
@@ -312,5 +325,17 @@ fn forwarder_reattaches_only_a_client_with_the_restored_descriptions_and_a_worki
                 .iter()
                 .any(|command| matches!(command, media::Command::RestartIce))
         );
+    }
+}
+
+#[test]
+fn client_with_only_one_resume_notices_a_silent_region_after_its_url_has_moved() {
+    let config = config();
+    for (sdk, seconds) in [(Sdk::Swift, 40), (Sdk::Rust, 40), (Sdk::Js, 15)] {
+        let client = flotilla_model::participant::Client {
+            sdk: sdk as i32,
+            ..Default::default()
+        };
+        assert_eq!(config.ping_timeout_with_backup(&client).as_secs(), seconds);
     }
 }
