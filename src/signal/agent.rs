@@ -323,20 +323,21 @@ impl WorkerSession {
     }
 
     /// Declines the jobs that were offered before the log knew that the worker's API key is gone.
+    ///
+    /// A refusal fails the job unless the scheduler sees the worker as full, so it waits for that entry.
+    /// Another region learns of it at an unknown time, so its offers run into their timeout instead.
     pub fn decline_without_key(&mut self, state: &State) -> Vec<Step> {
-        let offered = JobPhase::Offered(self.id.clone());
-        let mut open = self
-            .offered
-            .keys()
-            .filter(|id| {
-                !self.released.contains(*id)
-                    && state.job(id).is_some_and(|view| view.job.phase == offered)
-            })
-            .peekable();
-        if open.peek().is_none() || self.has_key() {
+        let known = state.agents.workers.get(&self.id);
+        if !known.is_some_and(|known| known.load.is_full) || self.has_key() {
             return Vec::new();
         }
-        let open: Vec<_> = open.cloned().collect();
+        let offered = JobPhase::Offered(self.id.clone());
+        let is_open =
+            |view: JobView<'_>| view.job.phase == offered && view.dispatch.imported_from.is_none();
+        let open: Vec<_> = (self.offered.keys())
+            .filter(|id| !self.released.contains(*id) && state.job(id).is_some_and(is_open))
+            .cloned()
+            .collect();
         self.released.extend(open.iter().cloned());
         open.into_iter()
             .map(|id| self.propose(id, JobUpdate::Declined, None))
@@ -432,7 +433,11 @@ impl WorkerSession {
         mut answer: proto::AvailabilityResponse,
     ) -> Option<Step> {
         let id = JobId(answer.job_id.clone());
-        let accepts = answer.available && !answer.terminate && self.has_key();
+        let accepts = answer.available && !answer.terminate;
+        if accepts && !self.has_key() {
+            // `decline_without_key` answers for the worker.
+            return None;
+        }
         if answer.participant_identity.is_empty() {
             answer.participant_identity = format!("agent-{id}");
         }
@@ -609,6 +614,52 @@ mod tests {
         };
         assert_eq!((&*reply.request_id, &*reply.token), ("7", ""));
         assert!(!reply.error.is_empty());
+    }
+
+    #[test]
+    fn job_waits_for_another_worker_if_the_key_of_its_only_one_is_removed() {
+        for answers in [false, true] {
+            let mut state = State::default();
+            let commands = [
+                Command::PutNode(node(1)),
+                add_worker("w1", &node(1)),
+                dispatch("r"),
+            ];
+            for command in commands {
+                assert!(apply(&mut state, 1, command));
+            }
+            let from_worker = |message| proto::WorkerMessage {
+                message: Some(message),
+            };
+            let mut session = WorkerSession::register(
+                "w1".into(),
+                &Claims::default(),
+                Arc::new(crate::fixture::config()),
+                from_worker(Incoming::Register(Default::default())),
+            )
+            .expect("a valid registration");
+            assert_eq!(session.follow(&state), []);
+            let mut steps = session.decline_without_key(&state);
+            if answers {
+                let answer = Incoming::Availability(proto::AvailabilityResponse {
+                    job_id: jobs(&state)[0].id().to_string(),
+                    available: true,
+                    ..Default::default()
+                });
+                steps.extend(session.handle(UnixMillis(1), &state, from_worker(answer)));
+            }
+            assert!(steps.is_empty(), "{steps:?}");
+
+            let full = session.load_update(&state).expect("a load update");
+            assert!(apply(&mut state, 1, full.into()));
+            let Ok([Step::Propose { command, .. }]) =
+                <[Step; 1]>::try_from(session.decline_without_key(&state))
+            else {
+                panic!("expected one refusal");
+            };
+            assert!(apply(&mut state, 1, command.into()));
+            assert_eq!(jobs(&state)[0].phase, JobPhase::Pending);
+        }
     }
 
     #[test]
