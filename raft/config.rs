@@ -108,6 +108,7 @@ impl GroupConfig {
         Timeouts {
             call: self.call_timeout,
             heartbeat: self.election.1,
+            pre_vote_delay: self.heartbeat / 2,
             append: self.append_timeout,
             snapshot: self.snapshot_timeout,
         }

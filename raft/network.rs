@@ -65,6 +65,8 @@ pub(crate) struct Timeouts {
     /// Timeout for a heartbeat's acknowledgement. The next heartbeat waits for it, so it must end before
     /// the follower's election timer, which adds the leader's lease to the election timeout.
     pub(crate) heartbeat: Duration,
+    /// How long a follower whose election timer has fired still waits for its leader.
+    pub(crate) pre_vote_delay: Duration,
     /// Timeout for an append's acknowledgement, including the peer's disk write.
     pub(crate) append: Duration,
     /// Timeout for a whole Raft snapshot transfer.
@@ -561,6 +563,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        // After a pause of the whole host, all election timers fire at once. The leader's next heartbeat
+        // then makes the voters refuse, and spares them an election between two candidates.
+        tokio::time::sleep(self.network.timeouts.pre_vote_delay).await;
         let deadline = option.soft_ttl();
         let call = async {
             let request = self.request(proto::VoteRequest::from(request));
