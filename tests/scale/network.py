@@ -50,12 +50,16 @@ def cpu_limit(process, cores):
     if (root / "cgroup.controllers").exists():
         (root / "cgroup.subtree_control").write_text("+cpu")
         name, value = "cpu.max", f"{quota} 100000"
+        weight = "cpu.weight", "1000"
     else:
         root, name, value = root / "cpu", "cpu.cfs_quota_us", str(quota)
+        weight = "cpu.shares", "10240"
     group = root / f"flotilla-scale-{process.pid}"
     group.mkdir()
     try:
         (group / name).write_text(value)
+        # The process must get its whole quota on a busy machine too.
+        (group / weight[0]).write_text(weight[1])
         (group / "cgroup.procs").write_text(str(process.pid))
         yield
     finally:

@@ -470,14 +470,18 @@ def overload(cores=0.5, load=0.6, seconds=20):
     """Fills a node's CPU limit to `load` with meetings of six speakers, and kills a peer with as many listeners.
 
     The listeners hear five speakers each, who are on the third node. They resume at both survivors.
+    Two cores cannot carry all this, so the other nodes and their clients yield to the limited node and its own.
     Fails unless the limited node's own meetings hear 98 % of the speech within 400 ms.
     """
-    size, rate, step = 6, 50, 4
+    # One group of speakers serves the listeners of this many meetings.
+    size, rate, per_show = 6, 50, 4
     config = HIGH_LIMITS | room_config(None, colocate_up_to=0)
     with Network() as network:
-        clients, servers = Clients(network), Servers(network, ["default"] * 3, config)
+        own, others = Clients(network, cores="0,1", niceness=-10), Clients(network, cores="0,1")
+        servers = Servers(network, ["default"] * 3, config, "0,1")
         (limited, _, victim), (own_url, other_url, victim_url) = servers.nodes, servers.urls
-        clients.request("set_packet_rate", packet_rate=rate)
+        for clients in own, others:
+            clients.request("set_packet_rate", packet_rate=rate)
 
         def measure_load():
             before = cpu_seconds(limited)
@@ -485,32 +489,37 @@ def overload(cores=0.5, load=0.6, seconds=20):
             return (cpu_seconds(limited) - before) / 2 / cores
 
         with cpu_limit(limited, cores):
-            rooms = used = 0
+            rooms, used, step = 0, 0, 8
             while used < load:
-                assert rooms < 40, f"the nodes' common core is full at a load of {used:.2f}; lower `load`"
-                assert clients.request()["connected"] == rooms * (3 * size - 1), clients.request()["events"]
-                for group, count, url, options in [
-                    ("own", size, own_url, {"room": "own", "publish": True, "probes": True}),
-                    ("speaker", size - 1, other_url, {"room": ROOM, "publish": True}),
-                    ("listener", size, victim_url, {"room": ROOM, "resume_urls": [own_url, other_url]}),
-                ]:
-                    clients.join(group, step * count, [url], rooms * count, 2, room_size=count, **options)
-                rooms += step
-                time.sleep(1)
+                assert rooms < 100, f"the machine is full at a load of {used:.2f}; lower `load`"
+                # A burst of joins would fill the node for a moment, and some would go to the victim.
+                for _ in range(step):
+                    own.join("own", size, [own_url], rooms * size, 1, room_size=size, room="own", publish=True, probes=True,
+                             resume_urls=[own_url])
+                    rooms += 1
+                    time.sleep(0.5)
                 used = measure_load()
-            clients.request("start_measurement", group="own")
-            sent, began = clients.request()["packets_sent"], time.time()
+                step = math.ceil(0.7 * rooms * (load / used - 1))
+            speakers = math.ceil(rooms / per_show) * (size - 1)
+            others.join("speaker", speakers, [other_url], 0, 2, room_size=size - 1, room=ROOM, publish=True)
+            others.join("listener", rooms * size, [victim_url], 0, 2, room_size=size * per_show, room=ROOM, resume_urls=[own_url, other_url])
+            connected = [clients.request()["connected"] for clients in (own, others)]
+            assert connected == [rooms * size, rooms * size + speakers], [clients.request()["events"] for clients in (own, others)]
+            time.sleep(3)
+            used = measure_load()
+            own.request("start_measurement", group="own")
+            sent, began = own.request()["packets_sent"], time.time()
             victim.kill()
             time.sleep(seconds)
             # The speakers skip packets when their own core is late.
-            due = (clients.request()["packets_sent"] - sent) / (2 * size - 1) * size * (size - 1)
-            delays = [delay for client in clients.details("own") for delay in client.get("delays_ms", [])]
-            back = [one["first_packet_at"] - began * 1000 for one in clients.details("listener") if one["resumed_at"] and one["first_packet_at"]]
+            due = (own.request()["packets_sent"] - sent) * (size - 1)
+            delays = [delay for client in own.details("own") for delay in client.get("delays_ms", [])]
+            back = [one["first_packet_at"] - began * 1000 for one in others.details("listener") if one["resumed_at"] and one["first_packet_at"]]
             heard = min(1, sum(delay <= 400 for delay in delays) / due)
             report(
                 meetings=rooms, load=used, load_after=measure_load(), heard=heard, delay_ms=median_and_max(delays),
                 listeners=rooms * size, back=len(back), back_ms=median_and_max([round(ms) for ms in back]),
-                events=clients.request()["events"], warnings=servers.warnings(),
+                events=[clients.request()["events"] for clients in (own, others)], warnings=servers.warnings(),
             )
     sys.exit(heard < 0.98)
 
