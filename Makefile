@@ -58,6 +58,8 @@ test-long: need-root+rust+node+python+go setup build properties interop-long reg
 lint: need-rust+python+go page ## run rustfmt, clippy, rustdoc, tsc, and the linters of the other languages
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
+	# Only tests can make a room's name without its project, so the server must compile without their features.
+	cargo check --package flotilla-cli --bin flotilla
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private-intra-doc-links" cargo doc --workspace --no-deps --quiet
 	cd src/console && npx --no-install tsc --noEmit
 	tests/setup.sh lint

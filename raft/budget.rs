@@ -44,7 +44,13 @@ impl Group {
     /// Returns the estimated memory of the state, in bytes.
     #[must_use]
     pub fn state_bytes(&self) -> usize {
-        self.core.progress.state_bytes.load(Ordering::Relaxed)
+        self.core.progress.state_sizes.load().total
+    }
+
+    /// Returns one project's part of [`Self::state_bytes`].
+    #[must_use]
+    pub fn state_bytes_of(&self, project: &flotilla_model::id::ProjectId) -> usize {
+        self.core.progress.state_sizes.load().of(project)
     }
 
     pub(crate) fn check_budget(&self, command: &Command) -> Result<(), Rejection> {
@@ -52,8 +58,15 @@ impl Group {
             return Ok(());
         };
         // Without the pending commands, all of a burst would pass.
-        let bytes = self.state_bytes() + self.core.pending.bytes();
-        size::check(&self.state(), command, bytes, budget)
+        let sizes = self.core.progress.state_sizes.load();
+        let state = self.state();
+        size::check_project(&state, command, &sizes, budget)?;
+        size::check(
+            &state,
+            command,
+            sizes.total + self.core.pending.bytes(),
+            budget,
+        )
     }
 }
 

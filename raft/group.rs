@@ -469,6 +469,12 @@ impl Group {
         self.core.history.state()
     }
 
+    /// Returns [`Self::state`] as a function, which does not keep the group's storage open.
+    pub fn state_source(&self) -> impl Fn() -> Arc<State> + Send + Sync + use<> {
+        let history = Arc::clone(&self.core.history);
+        move || history.state()
+    }
+
     /// Waits until the locally applied state satisfies `is_met`. If it must wait, it calls [`Self::expedite`] once.
     pub async fn wait_for(&self, mut is_met: impl FnMut(&State) -> bool) {
         if !is_met(&self.state()) {

@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io::{self, Read};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use flotilla_model::command::{Command, LoggedCommand};
 use flotilla_model::encoding::{append_snapshot, decode_entry, decode_snapshot};
@@ -49,7 +50,7 @@ pub(crate) struct Progress {
     /// Bytes of commands applied since the last Raft snapshot; decides when the next is built.
     pub(crate) bytes_since_snapshot: AtomicU64,
     /// The estimated memory of the published state. Only the state machine writes it.
-    pub(crate) state_bytes: AtomicUsize,
+    pub(crate) state_sizes: ArcSwap<size::Sizes>,
     /// Cumulative command sizes by log index. The state machine writes them, and the log purge task
     /// reads them.
     sizes: Mutex<Sizes>,
@@ -212,11 +213,9 @@ impl Machine {
     /// proposers read their own writes.
     fn publish(&self, unpublished: &mut Unpublished) {
         let state = unpublished.state(&self.history);
-        let bytes = &self.progress.state_bytes;
-        bytes.store(
-            size::after_change(bytes.load(Ordering::Relaxed), &self.history.state(), &state),
-            Ordering::Relaxed,
-        );
+        let mut sizes = size::Sizes::clone(&self.progress.state_sizes.load());
+        sizes.update(&self.history.state(), &state);
+        self.progress.state_sizes.store(sizes.into());
         self.demand
             .raise_interested(self.applied.map_or(0, |id| id.index), || {
                 let events = unpublished
@@ -310,8 +309,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.at = at;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        let bytes = size::after_change(0, &State::default(), &self.state);
-        self.progress.state_bytes.store(bytes, Ordering::Relaxed);
+        let mut sizes = size::Sizes::default();
+        sizes.update(&State::default(), &self.state);
+        self.progress.state_sizes.store(sizes.into());
         self.history.replace(Applied {
             state: Arc::new(published_state(&self.state)),
             log_index: self.applied.map(|id| id.index),

@@ -68,6 +68,8 @@ enum Command {
     Region(region::RegionCommand),
     /// Inspect or change a running cluster through a node's admin port.
     Admin(admin::AdminArgs),
+    /// Manage projects with their API keys, webhooks and limits, through a node's admin port.
+    Project(admin::project::ProjectArgs),
     /// Test a deployment as a client does: TLS, token, WebSocket, and media over UDP, TCP and TURN. Exit with 2 if a check fails.
     Doctor(doctor::DoctorArgs),
     /// List the nodes of the cluster.
@@ -286,6 +288,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         Command::Node(command) => node::run(command),
         Command::Region(command) => region::run(command),
         Command::Admin(args) => runtime()?.block_on(admin::run(args)),
+        Command::Project(args) => runtime()?.block_on(admin::project::run(args)),
         Command::Doctor(args) => runtime()?.block_on(doctor::run(args)),
         Command::GenerateKeys => keys::run(),
         Command::Token(command) => token::run(command),

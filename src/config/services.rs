@@ -280,6 +280,16 @@ impl Webhooks {
         }
     }
 
+    /// Returns the settings for the URLs of a project that may reach no private address.
+    #[must_use]
+    pub fn for_projects(&self) -> Self {
+        Self {
+            allow_own_addresses: Some(false),
+            block_private_addresses: true,
+            ..self.clone()
+        }
+    }
+
     /// Returns whether [`Self::check`] can fail for any address.
     #[must_use]
     pub fn blocks_addresses(&self) -> bool {

@@ -201,7 +201,7 @@ impl SessionHistory {
     /// Returns about the memory that the session takes.
     fn bytes(&self) -> usize {
         const INDEX_AND_SHORT_TEXTS: usize = 160;
-        let names = self.subject.room.0.len() + self.subject.identity.0.len();
+        let names = self.subject.room.key().len() + self.subject.identity.0.len();
         size_of::<Self>()
             + INDEX_AND_SHORT_TEXTS
             + names
@@ -278,6 +278,12 @@ impl History {
             session.seen_at = now;
             session.path = Some((path.kind.name().to_owned(), path.remote().to_string()));
         }
+    }
+
+    /// Returns the project of a session.
+    #[must_use]
+    pub fn project_of(&self, session: u64) -> Option<flotilla_model::id::ProjectId> {
+        Some(self.sessions.get(&session)?.subject.room.project())
     }
 
     /// Records a sample of a session's uplink or downlink. Returns `None` for an unknown session.

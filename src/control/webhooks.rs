@@ -354,7 +354,7 @@ impl Delivery {
             now
         };
         // No queue waits longer than `BACKOFF_MAX`, so only throttled entries follow this one.
-        let bound = (Due::At(now + BACKOFF_MAX * 2), (RoomName::from(""), None));
+        let bound = (Due::At(now + BACKOFF_MAX * 2), (RoomName::default(), None));
         let firsts = [self.schedule.first(), self.schedule.range(bound..).next()];
         let timed = firsts.into_iter().flatten().map(|entry| {
             let at = match entry.0 {

@@ -16,8 +16,8 @@ use crate::State;
 use crate::command::CreateRoom;
 use crate::encoding::adapter;
 use crate::id::{
-    BootId, DispatchId, Identity, JobId, NodeId, ParticipantSid, Region, RoomName, UnixMillis,
-    WorkerId,
+    BootId, DispatchId, Identity, JobId, NodeId, ParticipantSid, ProjectId, Region, RoomName,
+    UnixMillis, WorkerId,
 };
 use crate::map::{Map, changes};
 use crate::room::Room;
@@ -44,6 +44,9 @@ pub enum JobKind {
 /// kind.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug, Default)]
 pub struct Pool {
+    /// The project of the workers' key, unless that is the default one. They get only its jobs.
+    #[cbor(n(4), tag(19))]
+    pub project: Option<ProjectId>,
     /// Name of the agent. An agent with an empty name is dispatched to every new room that requests
     /// no specific agent.
     #[n(0)]
@@ -296,6 +299,9 @@ pub struct Agents {
     /// enable automatic dispatch to new rooms.
     #[n(1)]
     pub(crate) unnamed_seen_at: Option<UnixMillis>,
+    /// The same for the projects other than the default one.
+    #[cbor(n(2), tag(19))]
+    unnamed_seen_in: Option<SeenByProject>,
     /// Derived index of jobs by worker, including disconnected workers.
     #[cbor(skip)]
     pub assignments: Map<WorkerId, Map<JobId, JobKey>>,
@@ -310,7 +316,51 @@ pub struct Agents {
     pub(crate) pending: Map<(Pool, u64), RoomName>,
 }
 
+#[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
+struct SeenByProject(#[cbor(n(0), tag(19), with = "adapter")] Map<ProjectId, UnixMillis>);
+
 impl Agents {
+    /// Returns when a project's last worker without an agent name has connected or disconnected.
+    pub(crate) fn unnamed_seen(&self, project: &ProjectId) -> Option<UnixMillis> {
+        match project.stored() {
+            Some(project) => self.unnamed_seen_in.as_ref()?.0.get(&project).copied(),
+            None => self.unnamed_seen_at,
+        }
+    }
+
+    pub(crate) fn see_unnamed(&mut self, pool: &Pool, at: UnixMillis) {
+        match pool.project.clone() {
+            Some(project) => {
+                _ = self
+                    .unnamed_seen_in
+                    .get_or_insert_default()
+                    .0
+                    .insert(project, at)
+            }
+            None => self.unnamed_seen_at = Some(at),
+        }
+    }
+
+    /// Drops what outlasts the workers of a deleted project.
+    pub(crate) fn forget(&mut self, project: &ProjectId) {
+        if let Some(seen) = &mut self.unnamed_seen_in {
+            seen.0.remove(project);
+        }
+    }
+
+    /// Returns a project's pools with their workers. Those without an agent name come first.
+    pub(crate) fn pools_in(
+        &self,
+        project: &ProjectId,
+    ) -> impl Iterator<Item = (&Pool, &Map<WorkerId, Arc<Worker>>)> {
+        let project = project.stored();
+        let first = Pool {
+            project: project.clone(),
+            ..Pool::default()
+        };
+        (self.pools.range(first..)).take_while(move |(pool, _)| pool.project == project)
+    }
+
     /// Returns the workers that were removed, or whose jobs have changed, since `before`. A worker may
     /// appear repeatedly. The cost depends only on the number of changes.
     pub fn affected_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a WorkerId> {
@@ -347,12 +397,15 @@ impl Agents {
         old
     }
 
-    /// Returns the pools that run the requested agent.
+    /// Returns the pools that run the requested agent for `room`.
     pub(crate) fn pools_for<'a>(
         &'a self,
+        room: &RoomName,
         request: &'a AgentRequest,
-    ) -> impl Iterator<Item = &'a Pool> {
+    ) -> impl Iterator<Item = &'a Pool> + use<'a> {
+        let project = room.project().stored();
         let first = Pool {
+            project: project.clone(),
             agent_name: request.agent_name.clone(),
             deployment: request.deployment.clone(),
             ..Pool::default()
@@ -360,7 +413,7 @@ impl Agents {
         self.pools
             .range(first..)
             .map(|(pool, _)| pool)
-            .take_while(|pool| request.is_for(pool))
+            .take_while(move |pool| pool.project == project && request.is_for(pool))
     }
 }
 

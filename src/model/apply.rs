@@ -24,6 +24,7 @@ mod noop;
 mod operation;
 mod outage;
 mod participant;
+mod project;
 mod region;
 mod revocation;
 mod room;

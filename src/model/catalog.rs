@@ -11,9 +11,10 @@ use minicbor::{Decode, Encode};
 
 use crate::command::Rejection;
 use crate::encoding::digest;
-use crate::id::{EntryId, UnixMillis};
+use crate::id::{EntryId, ProjectId, UnixMillis};
 use crate::ingress::Ingress;
 use crate::limit::{self, CATALOG_TOMBSTONE_MS};
+use crate::project::{AdminToken, ApiKey, Project, ProjectWebhook};
 use crate::sealed::Sealed;
 
 /// The type of an entry's value. `Display` gives its name in error messages.
@@ -31,6 +32,18 @@ pub enum EntryKind {
     /// A `livekit.SIPDispatchRuleInfo`.
     #[cbor(n(3), tag(17))]
     DispatchRule,
+    /// See [`Project`].
+    #[cbor(n(4), tag(19))]
+    Project,
+    /// See [`ApiKey`].
+    #[cbor(n(5), tag(19))]
+    ApiKey,
+    /// See [`ProjectWebhook`].
+    #[cbor(n(6), tag(19))]
+    Webhook,
+    /// See [`AdminToken`].
+    #[cbor(n(7), tag(19))]
+    AdminToken,
 }
 
 impl fmt::Display for EntryKind {
@@ -40,6 +53,10 @@ impl fmt::Display for EntryKind {
             Self::InboundTrunk => "SIP inbound trunk",
             Self::OutboundTrunk => "SIP outbound trunk",
             Self::DispatchRule => "SIP dispatch rule",
+            Self::Project => "project",
+            Self::ApiKey => "API key",
+            Self::Webhook => "webhook",
+            Self::AdminToken => "admin token",
         })
     }
 }
@@ -65,7 +82,22 @@ pub enum Value {
         /// For each list by which the record is searched, the hashes of its items.
         #[cbor(n(3), tag(17))]
         index: Vec<BTreeSet<u64>>,
+        /// Its project, unless that is the default one.
+        #[cbor(n(4), tag(19))]
+        project: Option<ProjectId>,
     },
+    /// A project with its settings.
+    #[cbor(n(2), tag(19))]
+    Project(#[cbor(n(0), tag(19))] Project),
+    /// A key of a project.
+    #[cbor(n(3), tag(19))]
+    ApiKey(#[cbor(n(0), tag(19))] ApiKey),
+    /// A webhook of a project.
+    #[cbor(n(4), tag(19))]
+    Webhook(#[cbor(n(0), tag(19))] ProjectWebhook),
+    /// A credential for the admin port.
+    #[cbor(n(5), tag(19))]
+    AdminToken(#[cbor(n(0), tag(19))] AdminToken),
 }
 
 impl Value {
@@ -75,6 +107,24 @@ impl Value {
         match self {
             Self::Ingress(ingress) => EntryKind::Ingress.key(ingress.id.clone()),
             Self::Opaque { key, .. } => key.clone(),
+            Self::Project(project) => EntryKind::Project.key(project.id.as_str().into()),
+            Self::ApiKey(key) => EntryKind::ApiKey.key(key.key.clone()),
+            Self::Webhook(webhook) => EntryKind::Webhook.key(webhook.id.clone()),
+            Self::AdminToken(token) => EntryKind::AdminToken.key(token.hash.clone()),
+        }
+    }
+
+    /// Returns the project that owns the entry. A token for all projects counts as the default project's.
+    #[must_use]
+    pub fn project(&self) -> ProjectId {
+        match self {
+            Self::Ingress(ingress) => ingress.settings.room.project(),
+            Self::Opaque { project, .. } | Self::AdminToken(AdminToken { project, .. }) => {
+                project.clone().unwrap_or_default()
+            }
+            Self::Project(Project { id: project, .. })
+            | Self::ApiKey(ApiKey { project, .. })
+            | Self::Webhook(ProjectWebhook { project, .. }) => project.clone(),
         }
     }
 
@@ -83,7 +133,12 @@ impl Value {
     pub fn name(&self) -> &str {
         match self {
             Self::Ingress(ingress) => &ingress.settings.name,
-            Self::Opaque { name, .. } => name,
+            Self::Opaque { name, .. }
+            | Self::Project(Project { name, .. })
+            | Self::AdminToken(AdminToken { name, .. }) => name,
+            Self::ApiKey(ApiKey { key: id, .. }) | Self::Webhook(ProjectWebhook { id, .. }) => {
+                id.as_str()
+            }
         }
     }
 
@@ -92,7 +147,7 @@ impl Value {
     pub const fn ingress(&self) -> Option<&Ingress> {
         match self {
             Self::Ingress(ingress) => Some(ingress),
-            Self::Opaque { .. } => None,
+            _ => None,
         }
     }
 
@@ -101,30 +156,49 @@ impl Value {
         limit::check_sealed(self.sealed())?;
         match self {
             Self::Ingress(ingress) => ingress.settings.check(),
-            Self::Opaque { name, .. } => limit::check_name("bytes of a name", name),
+            Self::Webhook(one) => limit::check_webhooks(&[one.webhook.clone()].into()),
+            _ => limit::check_name("bytes of a name", self.name()),
         }
     }
 
     /// Erases the secrets and large fields, which a tombstone must not keep.
     pub(crate) fn redact(&mut self) {
-        *self.sealed_mut() = Sealed::default();
+        self.set_sealed(Sealed::default());
         match self {
             Self::Ingress(ingress) => ingress.settings.participant_metadata = String::new(),
             Self::Opaque { index, .. } => index.clear(),
+            Self::Project(project) => project.sip_numbers.clear(),
+            Self::Webhook(one) => one.webhook.receiver.url.clear(),
+            Self::ApiKey(_) | Self::AdminToken(_) => {}
         }
     }
 
-    /// Returns the part of the value that has credentials.
+    /// Returns the part of the value that has credentials. It is empty if there are none.
     #[must_use]
-    pub const fn sealed(&self) -> &Sealed {
-        let (Self::Ingress(Ingress { sealed, .. }) | Self::Opaque { sealed, .. }) = self;
-        sealed
+    pub fn sealed(&self) -> &Sealed {
+        static NONE: Sealed = Sealed(Vec::new());
+        match self {
+            Self::Ingress(Ingress { sealed, .. })
+            | Self::Opaque { sealed, .. }
+            | Self::Project(Project {
+                presets: sealed, ..
+            })
+            | Self::ApiKey(ApiKey { secret: sealed, .. }) => sealed,
+            Self::Webhook(_) | Self::AdminToken(_) => &NONE,
+        }
     }
 
-    /// Like [`Self::sealed`], for a change of the key.
-    pub const fn sealed_mut(&mut self) -> &mut Sealed {
-        let (Self::Ingress(Ingress { sealed, .. }) | Self::Opaque { sealed, .. }) = self;
-        sealed
+    /// Replaces [`Self::sealed`], for a change of the key.
+    pub fn set_sealed(&mut self, new: Sealed) {
+        match self {
+            Self::Ingress(Ingress { sealed, .. })
+            | Self::Opaque { sealed, .. }
+            | Self::Project(Project {
+                presets: sealed, ..
+            })
+            | Self::ApiKey(ApiKey { secret: sealed, .. }) => *sealed = new,
+            Self::Webhook(_) | Self::AdminToken(_) => {}
+        }
     }
 }
 
@@ -172,6 +246,17 @@ impl Entry {
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
         let rank = |one: &Self| (one.is_deleted, one.written_at, digest(one));
         rank(self) > rank(other)
+    }
+
+    /// Returns the tombstone for this entry at time `at`.
+    pub(crate) fn deleted_at(&self, at: UnixMillis) -> Self {
+        let mut value = self.value.clone();
+        value.redact();
+        Self {
+            value,
+            written_at: at,
+            is_deleted: true,
+        }
     }
 
     pub(crate) fn expires_at(&self) -> Option<UnixMillis> {

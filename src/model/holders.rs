@@ -26,7 +26,7 @@ impl RoomHash {
     /// Hashes a room's name.
     #[must_use]
     pub fn of(name: &RoomName) -> Self {
-        let hash = Sha256::digest(name.as_str());
+        let hash = Sha256::digest(name.key());
         Self(*hash.first_chunk().expect("SHA-256 has 32 bytes"))
     }
 }
@@ -54,6 +54,9 @@ pub struct RevocationKey {
     /// The token's identity.
     #[n(1)]
     pub identity: IdentityHash,
+    /// The digest of the room's project, unless that is the default one.
+    #[cbor(n(2), tag(19))]
+    pub(crate) project: Option<u64>,
 }
 
 impl RevocationKey {
@@ -64,18 +67,20 @@ impl RevocationKey {
     /// Returns the key for the deletion of a room.
     #[must_use]
     pub fn of_room(room: &RoomName) -> Self {
-        Self {
-            room: RoomHash::of(room),
-            identity: Self::DELETION,
-        }
+        Self::new(room, Self::DELETION)
     }
 
     /// Returns the key for the stop of a recording.
     #[must_use]
     pub fn of_egress(id: &EntryId) -> Self {
+        Self::new(&RoomName::new(&id.project(), id.as_str()), Self::STOP)
+    }
+
+    fn new(room: &RoomName, identity: IdentityHash) -> Self {
         Self {
-            room: RoomHash::of(&id.as_str().into()),
-            identity: Self::STOP,
+            room: RoomHash::of(room),
+            identity,
+            project: room.project().stored().as_ref().map(digest),
         }
     }
 
@@ -96,10 +101,7 @@ impl RevocationKey {
     /// Returns the key for an identity in a room.
     #[must_use]
     pub fn of(room: &RoomName, identity: &Identity) -> Self {
-        Self {
-            room: RoomHash::of(room),
-            identity: IdentityHash::of(room, identity),
-        }
+        Self::new(room, IdentityHash::of(room, identity))
     }
 }
 
@@ -326,7 +328,9 @@ impl Regions {
         &self,
         room: RoomHash,
     ) -> impl Iterator<Item = (&Subject, &Tombstone)> {
-        let all = self.tombstones.range((room, Subject::Room("".into()))..);
+        let all = self
+            .tombstones
+            .range((room, Subject::Room(RoomName::default()))..);
         all.take_while(move |((hash, _), _)| *hash == room)
             .map(|((_, subject), tombstone)| (subject, tombstone))
     }

@@ -8,6 +8,10 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+mod scoped;
+
+pub use scoped::{ProjectId, RoomName};
+
 macro_rules! text_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -42,10 +46,6 @@ macro_rules! text_id {
     };
 }
 
-text_id!(
-    /// Name of a room in tokens and API calls. Unique within the cluster.
-    RoomName
-);
 text_id!(
     /// Id of a room (`RM_…`). A room that is recreated under the same name gets a new id.
     RoomSid

@@ -78,11 +78,14 @@ impl IngressSettings {
         let tracks = self.audio.iter().chain(&self.video);
         let names = [
             &self.name,
-            &self.room.0,
-            &self.identity.0,
+            self.room.name(),
+            self.identity.as_str(),
             &self.participant_name,
         ];
-        for name in names.into_iter().chain(tracks.map(|(name, _)| name)) {
+        for name in names
+            .into_iter()
+            .chain(tracks.map(|(name, _)| name.as_str()))
+        {
             limit::check_name("bytes of a name", name)?;
         }
         limit::check_metadata(&self.participant_metadata)

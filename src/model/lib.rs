@@ -13,9 +13,9 @@
 //! ```
 //! use flotilla_model::State;
 //! use flotilla_model::command::{Command, CreateRoom, LoggedCommand};
-//! use flotilla_model::id::{RequestId, RoomName, UnixMillis};
+//! use flotilla_model::id::{ProjectId, RequestId, RoomName, UnixMillis};
 //!
-//! let name = RoomName::from("lobby");
+//! let name = RoomName::new(&ProjectId::DEFAULT, "lobby");
 //! let entry = LoggedCommand {
 //!     at: UnixMillis(1_700_000_000_000),
 //!     request: RequestId(1),
@@ -62,6 +62,7 @@ pub mod operation;
 pub mod participant;
 pub mod participants;
 pub mod permission;
+pub mod project;
 pub mod rate;
 pub mod recording;
 pub mod region;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::agent::AgentRequest;
 use crate::command::Rejection;
 use crate::encoding::encoded_len;
+use crate::id::RoomName;
 use crate::sealed::Sealed;
 use crate::track::Track;
 use crate::webhook::Webhook;
@@ -17,6 +18,10 @@ use crate::webhook::Webhook;
 pub const ROOMS_MAX: usize = 1_000_000;
 /// Maximum number of catalog entries, including tombstones.
 pub const CATALOG_ENTRIES_MAX: usize = 1_000_000;
+/// Maximum number of API keys of one project, besides those of the configuration.
+pub const API_KEYS_MAX: usize = 100;
+/// Maximum number of admin tokens of one project.
+pub const ADMIN_TOKENS_MAX: usize = 1_000;
 /// How long a deleted catalog entry is remembered. A region that is cut off for longer restores it.
 pub const CATALOG_TOMBSTONE_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// Number of operations in one region from which each new one replaces the oldest result.
@@ -59,7 +64,7 @@ pub const SUBSCRIPTIONS_MAX: usize = 16_384;
 pub const SUBSCRIPTION_PERMISSIONS_MAX: usize = 16_384;
 /// Maximum number of participants that one command moves.
 pub const MOVES_MAX: usize = 65_536;
-/// Maximum number of token revocations. At the limit, the revocation that expires first is dropped.
+/// Maximum number of token revocations. At the limit, the project with the most loses the one that expires first.
 pub const REVOCATIONS_MAX: usize = 65_536;
 /// Time for which a fallback to TCP or TURN/TLS also applies to new joins, as in LiveKit.
 pub const FALLBACK_MS: u64 = 5 * 60 * 1000;
@@ -161,6 +166,11 @@ pub fn configured(limit: Option<u32>, max: usize) -> usize {
 /// Refuses long names, identities, sids and addresses.
 pub fn check_name(what: &str, name: &str) -> Result<(), Rejection> {
     check(what, name.len(), NAME_BYTES_MAX)
+}
+
+/// Refuses a room with a long name.
+pub fn check_room(room: &RoomName) -> Result<(), Rejection> {
+    check_name("bytes of a room's name", room.name())
 }
 
 /// Rejects metadata that exceeds the size limit.

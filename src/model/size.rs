@@ -1,7 +1,7 @@
 //! Estimates the memory of the replicated state, and decides which commands its budget refuses.
 //!
 //! Every node holds the whole state, so all would run out of memory together. `flotilla-raft` keeps the total
-//! with [`after_change`], and calls [`check`] before it proposes. The state machine itself refuses nothing for
+//! with [`Sizes::update`], and calls [`check`] and [`check_project`] before it proposes. The state machine itself refuses nothing for
 //! its size. Tables with a small fixed limit, such as the revocations, are not counted.
 
 use std::collections::BTreeMap;
@@ -11,11 +11,11 @@ use minicbor::Encode;
 
 use crate::State;
 use crate::agent::AgentCommand;
-use crate::catalog::CatalogCommand;
+use crate::catalog::{CatalogCommand, Value};
 use crate::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
 use crate::data_track::DataTrackChange;
 use crate::encoding::encoded_len;
-use crate::id::{Identity, TrackSid};
+use crate::id::{Identity, ProjectId, TrackSid};
 use crate::map::{Map, changes};
 use crate::operation::{OperationCommand, Stage};
 use crate::participant::Participant;
@@ -37,34 +37,86 @@ pub const fn budget_for(memory: u64) -> u64 {
     memory / 8
 }
 
-/// Returns the size of `state`, given the `bytes` of `before`. The cost depends only on the size of the changes.
-#[must_use]
-pub fn after_change(bytes: usize, before: &State, state: &State) -> usize {
-    let mut total = Total(bytes);
-    let empty = Room::new("".into(), "".into(), Default::default(), Default::default());
-    for (_, old, new) in changes(&before.rooms, &state.rooms) {
-        total.replace(old, new, |room| room_bytes(room));
-        let old = old.map_or(&empty, Arc::as_ref);
-        let new = new.map_or(&empty, Arc::as_ref);
-        total.compare(&old.participants, &new.participants, |one| {
-            participant_bytes(one)
-        });
-        total.compare(&old.services.dispatches, &new.services.dispatches, |one| {
-            entry_bytes(one) + one.request.attributes.len() * MAP_ENTRY_BYTES
-        });
+/// The size of a state, in bytes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Sizes {
+    /// All of it.
+    pub total: usize,
+    /// The part of each project that has any.
+    projects: Map<ProjectId, usize>,
+}
+
+impl Sizes {
+    /// Returns the part of one project.
+    #[must_use]
+    pub fn of(&self, project: &ProjectId) -> usize {
+        self.projects.get(project).copied().unwrap_or(0)
     }
-    total.compare(&before.catalog(), &state.catalog(), |one| {
-        entry_bytes(&**one)
-    });
-    total.compare(&before.operations(), &state.operations(), |one| {
-        entry_bytes(&**one)
-    });
-    total.compare(
-        &before.regions.tombstones,
-        &state.regions.tombstones,
-        |_| 3 * MAP_ENTRY_BYTES,
-    );
-    total.0
+
+    /// Goes from the size of `before` to that of `state`. The cost depends only on the size of the changes.
+    pub fn update(&mut self, before: &State, state: &State) {
+        let empty = Room::new(
+            Default::default(),
+            "".into(),
+            Default::default(),
+            Default::default(),
+        );
+        for (name, old, new) in changes(&before.rooms, &state.rooms) {
+            self.change(name.project(), |total| {
+                total.replace(old, new, |room| room_bytes(room));
+                let old = old.map_or(&empty, Arc::as_ref);
+                let new = new.map_or(&empty, Arc::as_ref);
+                total.compare(&old.participants, &new.participants, |one| {
+                    participant_bytes(one)
+                });
+                total.compare(&old.services.dispatches, &new.services.dispatches, |one| {
+                    entry_bytes(one) + one.request.attributes.len() * MAP_ENTRY_BYTES
+                });
+            });
+        }
+        self.compare(&before.catalog(), &state.catalog(), |one| {
+            one.value.project()
+        });
+        self.compare(&before.operations(), &state.operations(), |one| {
+            one.room.project()
+        });
+        let mut total = Total(self.total);
+        total.compare(
+            &before.regions.tombstones,
+            &state.regions.tombstones,
+            |_| 3 * MAP_ENTRY_BYTES,
+        );
+        self.total = total.0;
+    }
+
+    fn compare<K: Ord, V: PartialEq + Encode<()>>(
+        &mut self,
+        old: &Map<K, Arc<V>>,
+        new: &Map<K, Arc<V>>,
+        project: impl Fn(&V) -> ProjectId,
+    ) {
+        for (_, old, new) in changes(old, new) {
+            for (one, old, new) in [(old, old, None), (new, None, new)] {
+                if let Some(one) = one {
+                    self.change(project(one), |total| {
+                        total.replace(old, new, |one| entry_bytes(&**one))
+                    });
+                }
+            }
+        }
+    }
+
+    fn change(&mut self, project: ProjectId, change: impl FnOnce(&mut Total)) {
+        let before = self.of(&project);
+        let mut after = Total(before);
+        change(&mut after);
+        self.total = (self.total + after.0).saturating_sub(before);
+        match after.0 {
+            same if same == before => None,
+            0 => self.projects.remove(&project),
+            bytes => self.projects.insert(project, bytes),
+        };
+    }
 }
 
 struct Total(usize);
@@ -103,6 +155,42 @@ pub fn check(state: &State, command: &Command, bytes: usize, budget: u64) -> Res
         return Err(Rejection::StateFull(budget));
     }
     Ok(())
+}
+
+/// Applies the rules of [`check`] to the part of the command's project. Without a limit, a project other than the
+/// default one may use half of the `budget`.
+///
+/// # Errors
+/// [`Rejection::ProjectLimit`].
+pub fn check_project(
+    state: &State,
+    command: &Command,
+    sizes: &Sizes,
+    budget: u64,
+) -> Result<(), Rejection> {
+    let project = match command {
+        Command::Join(join) => join.room.project(),
+        Command::Promote { room, .. } => room.project(),
+        Command::Operation(command) => command.operation().room.project(),
+        // A project at its limit must still get a higher limit, or a new key.
+        Command::Catalog(command) => match &**command {
+            CatalogCommand::Create(value) | CatalogCommand::Replace(value, _)
+                if matches!(value, Value::Ingress(_) | Value::Opaque { .. }) =>
+            {
+                value.project()
+            }
+            _ => return Ok(()),
+        },
+        other => other.room().map(|room| room.project()).unwrap_or_default(),
+    };
+    let share = match state.limits_of(&project).state_bytes {
+        0 if project.is_default() => return Ok(()),
+        0 => budget / 2,
+        bytes => bytes,
+    };
+    check(state, command, sizes.of(&project), share).map_err(|_| {
+        Rejection::ProjectLimit(format!("{share} bytes of rooms, metadata and records"))
+    })
 }
 
 /// The bytes that a command adds, by what they are for.
@@ -199,7 +287,7 @@ fn growth(state: &State, command: &Command) -> Growth {
 fn in_room(state: &State, create: Option<&CreateRoom>, bytes: usize) -> Growth {
     match create.filter(|create| !state.rooms.contains_key(&create.name)) {
         Some(create) => {
-            let own = RECORD_BYTES + create.name.as_str().len() + create.metadata.len();
+            let own = RECORD_BYTES + create.name.key().len() + create.metadata.len();
             Growth::New(bytes + own + map_bytes(&create.options.tags))
         }
         None => Growth::InCall(bytes),
@@ -258,7 +346,7 @@ fn update_bytes(participant: &Participant, update: &ParticipantUpdate) -> usize 
 fn room_bytes(room: &Room) -> usize {
     let services = &room.services;
     RECORD_BYTES
-        + room.name.as_str().len()
+        + room.name.key().len()
         + room.metadata.len()
         + map_bytes(&room.options.tags)
         + encoded_len(&services.webhooks)

@@ -10,12 +10,13 @@ use minicbor::{Decode, Encode};
 
 use crate::agent::{AgentRequest, Job, JobPhase};
 use crate::encoding::adapter;
-use crate::id::{DispatchId, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
+use crate::id::{DispatchId, Identity, NodeId, ParticipantSid, ProjectId, RoomName, UnixMillis};
 use crate::ingress::Ingress;
 use crate::limit::{OUTBOX_BYTES_MAX, RECEIVERS_MAX};
 use crate::map::Map;
 use crate::operation::Operation;
 use crate::participant::{LeaveReason, Participant};
+use crate::project::heaviest;
 use crate::room::RoomSummary;
 use crate::track::Track;
 
@@ -34,6 +35,9 @@ pub struct Receiver {
     /// The API key that signs the events. If empty, the node chooses the key.
     #[n(1)]
     pub api_key: String,
+    /// The project of the events, unless that is the default one. [`Webhook::within`] sets it.
+    #[cbor(n(2), tag(19))]
+    pub project: Option<ProjectId>,
 }
 
 /// A webhook receiver with its event filter.
@@ -54,6 +58,14 @@ pub struct Webhook {
 }
 
 impl Webhook {
+    /// Returns this webhook for the events of `project`, which has its own queue and its own keys.
+    #[must_use]
+    pub fn within(&self, project: &ProjectId) -> Self {
+        let mut webhook = self.clone();
+        webhook.receiver.project = project.stored();
+        webhook
+    }
+
     /// Whether the filter selects the event with this name.
     #[must_use]
     pub fn wants(&self, event: &str) -> bool {
@@ -132,6 +144,25 @@ pub enum Notice {
 }
 
 impl Notice {
+    /// All results of [`Self::name`].
+    pub const NAMES: [&str; 15] = [
+        "room_started",
+        "room_finished",
+        "participant_joined",
+        "participant_left",
+        "participant_connection_aborted",
+        "track_published",
+        "track_unpublished",
+        "agent_job_pending",
+        "agent_job_started",
+        "agent_job_ended",
+        "egress_started",
+        "egress_updated",
+        "egress_ended",
+        "ingress_started",
+        "ingress_ended",
+    ];
+
     /// LiveKit's name of the event.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -190,7 +221,7 @@ impl QueuedEvent {
 
     /// Returns the event's size in bytes, including an estimate of the queue's overhead.
     fn size(&self) -> usize {
-        self.bytes.len() + self.room.as_str().len() + 128
+        self.bytes.len() + self.room.key().len() + 128
     }
 }
 
@@ -238,6 +269,16 @@ struct RefusedEvents {
 }
 
 impl RefusedEvents {
+    fn oldest_of_heaviest(&self) -> Option<u64> {
+        let heaviest = heaviest(
+            self.events
+                .values()
+                .map(|one| (&one.receiver.project, one.size())),
+        )?;
+        let mut events = self.events.iter();
+        events.find_map(|(number, one)| (one.receiver.project == *heaviest).then_some(*number))
+    }
+
     fn remove(&mut self, number: u64) {
         if let Some(event) = self.events.remove(&number) {
             self.bytes = self.bytes.saturating_sub(event.size());
@@ -290,8 +331,8 @@ impl Outbox {
             .any(|one| one.receiver == *receiver)
     }
 
-    /// Queues an event. A full outbox drops the oldest events of the longest queue, so an
-    /// unreachable receiver does not affect other receivers.
+    /// Queues an event. A full outbox drops the oldest events of the longest queue of the project with the most,
+    /// so an unreachable receiver does not affect other receivers.
     pub fn push(&mut self, receiver: &Receiver, event: Arc<QueuedEvent>) {
         let of_room = self.bytes_of(receiver, &event.room) + event.size();
         if of_room > ROOM_BYTES_MAX {
@@ -317,13 +358,19 @@ impl Outbox {
     }
 
     fn surplus(&self, bytes_max: usize) -> Option<(Receiver, Vec<u64>)> {
-        let ((receiver, queue), count) = if self.bytes > bytes_max {
-            (self.queues.iter().max_by_key(|(_, queue)| queue.bytes)?, 1)
-        } else if self.queues.len() > RECEIVERS_MAX {
-            let of_rooms = self
+        let of_heaviest = |weight: fn(&EventQueue) -> usize| {
+            let weights = self
                 .queues
                 .iter()
-                .filter(|(receiver, _)| !self.is_configured(receiver));
+                .map(|(to, queue)| (&to.project, weight(queue)));
+            let heaviest = heaviest(weights);
+            (self.queues.iter()).filter(move |(to, _)| Some(&to.project) == heaviest)
+        };
+        let ((receiver, queue), count) = if self.bytes > bytes_max {
+            let queues = of_heaviest(|queue| queue.bytes);
+            (queues.max_by_key(|(_, queue)| queue.bytes)?, 1)
+        } else if self.queues.len() > RECEIVERS_MAX {
+            let of_rooms = of_heaviest(|_| 1).filter(|(receiver, _)| !self.is_configured(receiver));
             (
                 of_rooms.min_by_key(|(_, queue)| queue.events.keys().next().copied())?,
                 usize::MAX,
@@ -367,17 +414,24 @@ impl Outbox {
             self.configured.insert(node, Arc::new(webhooks.clone()));
         }
         for Webhook { receiver, .. } in &*before {
-            if self.is_configured(receiver) {
-                continue;
+            if !self.is_configured(receiver) {
+                self.discard(|other| other == receiver);
             }
-            if let Some(queue) = self.queues.remove(receiver) {
+        }
+    }
+
+    /// Drops the queued and the refused events of the receivers that `is_gone` selects.
+    pub(crate) fn discard(&mut self, is_gone: impl Fn(&Receiver) -> bool) {
+        for (receiver, queue) in &self.queues.clone() {
+            if is_gone(receiver) {
+                self.queues.remove(receiver);
                 self.bytes = self.bytes.saturating_sub(queue.bytes);
             }
-            if let Some(refused) = &mut self.refused {
-                for (number, one) in &refused.events.clone() {
-                    if one.receiver == *receiver {
-                        refused.remove(*number);
-                    }
+        }
+        if let Some(refused) = &mut self.refused {
+            for (number, one) in &refused.events.clone() {
+                if is_gone(&one.receiver) {
+                    refused.remove(*number);
                 }
             }
         }
@@ -404,7 +458,7 @@ impl Outbox {
         refused.bytes += event.size();
         refused.events.insert(number, Arc::new(event));
         while refused.bytes > REFUSED_BYTES_MAX
-            && let Some(&(oldest, _)) = refused.events.get_min()
+            && let Some(oldest) = refused.oldest_of_heaviest()
         {
             refused.remove(oldest);
             self.dropped += 1;

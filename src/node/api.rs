@@ -140,12 +140,8 @@ impl Shared {
         }
         let state = self.read_or_local().await;
         // A revocation is acknowledged once the room's replicas have it.
-        if let Some(room) = claims
-            .video
-            .as_ref()
-            .map(|video| video.room.as_str().into())
-            && state.is_held_elsewhere(&room)
-        {
+        let room = claims.room_name();
+        if state.is_held_elsewhere(&room) {
             self.sessions
                 .remote
                 .catch_up_with(concerned(&state, Some(&room)))

@@ -93,7 +93,7 @@ impl Audience {
     /// Frees the seat of a lost node's viewer that joins again, because its SDK cannot resume.
     pub fn handle_rejoin(&self, connect: &Connect) {
         let claims = &connect.claims;
-        let Some((claim, video)) = claims.viewer.as_ref().zip(claims.video.as_ref()) else {
+        let Some(claim) = &claims.viewer else {
             return;
         };
         let former = NodeId(claim.node);
@@ -103,7 +103,7 @@ impl Audience {
                 // The join itself finds out whether the room has a seat.
                 let _ = rooms.claim_seat(
                     now.instant,
-                    &video.room.as_str().into(),
+                    &claims.room_name(),
                     &claim.sid.as_str().into(),
                     former,
                 );

@@ -4,9 +4,11 @@
 //! limit, and all server API calls on a node share one. Exceeding a limit affects only that session
 //! or the API.
 
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use flotilla_model::command::Command;
+use flotilla_model::id::ProjectId;
 use flotilla_model::rate::{RateLimiter, cost};
 
 /// Burst size of both write rate limits. One burst may use the budget of this much time.
@@ -78,6 +80,56 @@ impl WriteBudget {
     }
 }
 
+/// Rate limiter for the server API of one node. Each project other than the default one has its own limit too.
+#[derive(Debug)]
+pub struct ApiBudget {
+    all: WriteBudget,
+    projects: HashMap<ProjectId, WriteBudget>,
+}
+
+impl ApiBudget {
+    /// Creates the limiter for `rate` of all projects together.
+    #[must_use]
+    pub fn new(rate: WriteRate, now: Instant) -> Self {
+        Self {
+            all: WriteBudget::new(rate, now),
+            projects: HashMap::new(),
+        }
+    }
+
+    /// Like [`WriteBudget::try_take`]. `changes` is the project's limit. With 0, it gets half of the node's.
+    pub fn try_take(
+        &mut self,
+        now: Instant,
+        (project, changes): (&ProjectId, u32),
+        bytes: usize,
+    ) -> bool {
+        if project.is_default() {
+            return self.all.try_take(now, bytes);
+        }
+        if self.projects.len() == self.projects.capacity() {
+            (self.projects).retain(|_, own| !(own.changes.is_idle(now) && own.bytes.is_idle(now)));
+            // Otherwise, a map that stays nearly full would be searched at each call.
+            self.projects.reserve(self.projects.len());
+        }
+        let all = self.all.rate;
+        let rate = WriteRate {
+            changes: if changes > 0 {
+                changes
+            } else {
+                all.changes.div_ceil(2)
+            },
+            bytes: all.bytes.div_ceil(2),
+        };
+        let own = self
+            .projects
+            .entry(project.clone())
+            .or_insert_with(|| WriteBudget::new(rate, now));
+        own.rate = rate;
+        own.wait(now).is_zero() && self.all.try_take(now, bytes) && own.try_take(now, bytes)
+    }
+}
+
 /// Returns a command's encoded size for rate limiting. Returns 0 for participant joins, leaves and
 /// moves, which are exempt.
 #[must_use]
@@ -101,6 +153,25 @@ mod tests {
         changes: 10,
         bytes: 1000,
     };
+
+    #[test]
+    fn project_that_floods_the_api_leaves_half_to_the_others() {
+        let start = Instant::now();
+        let mut budget = ApiBudget::new(RATE, start);
+        let flooder = ProjectId::generate(0);
+        let mut taken = [0; 2];
+        for ms in 0..100_000 {
+            let now = start + Duration::from_millis(ms);
+            taken[0] += u32::from(budget.try_take(now, (&flooder, 0), 0));
+            if ms % 250 == 0 {
+                taken[1] += u32::from(budget.try_take(now, (&ProjectId::DEFAULT, 0), 0));
+            }
+        }
+        assert!(
+            (500..=555).contains(&taken[0]) && taken[1] == 400,
+            "{taken:?}"
+        );
+    }
 
     #[test]
     fn rate_limiter_delays_raft_writes_that_exceed_the_burst_size() {

@@ -111,6 +111,11 @@ impl AddressPolicy {
         }
     }
 
+    /// Returns the policy for a project that may reach no private address.
+    pub(crate) fn for_projects(&self) -> Self {
+        Self::new(self.config.for_projects(), &self.own)
+    }
+
     fn check(&self, ip: IpAddr) -> io::Result<()> {
         self.config
             .check(ip, &self.own)

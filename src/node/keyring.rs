@@ -61,7 +61,9 @@ impl Keyring {
         let by_node = || open(self.own.as_ref()?, wrapped.by_node.as_ref()?);
         by_node().or_else(|| {
             let mut all = wrapped.by_api_key.iter();
-            all.find_map(|(key, text)| open(&self.api_keys.secret(key)?.as_str().into(), text))
+            all.find_map(|(key, text)| {
+                open(&self.api_keys.configured_secret(key)?.as_str().into(), text)
+            })
         })
     }
 }

@@ -72,6 +72,8 @@ pub(crate) struct Recordings {
     http: http::Client,
     /// The client for `recording.storage`. No request chooses its addresses, and a cloud role needs local ones.
     own_http: http::Client,
+    /// For the stores of projects that may reach no private address.
+    confined_http: http::Client,
     metrics: Arc<Metrics>,
     /// Each recording that takes media holds as many permits as it costs.
     capacity: Semaphore,
@@ -110,6 +112,7 @@ impl Recordings {
             queued_bytes: Arc::new(Semaphore::new(SHARED_QUEUE_BYTES)),
             runner,
             shards: Arc::downgrade(shards),
+            confined_http: http::Client::new(policy.for_projects()),
             http: http::Client::new(policy),
             own_http: http::Client::new(AddressPolicy::new(Default::default(), &[])),
             metrics,

@@ -219,7 +219,7 @@ impl Remote {
         }
         Err(ProposeError::NoLeader {
             waited: began.elapsed(),
-            reason: format!("the regions that have room {name} do not respond"),
+            reason: format!("the regions that have room {} do not respond", name.name()),
         })
     }
 

@@ -89,6 +89,8 @@ pub struct Restart(Mismatch);
 
 /// Context shared by all startup steps.
 struct Start {
+    /// What the admin port gets once it exists.
+    late: Arc<admin::Late>,
     config: Arc<Config>,
     id: NodeId,
     boot: BootId,
@@ -173,6 +175,7 @@ impl Node {
         config.keys.clear();
         let start = Start {
             keys,
+            late: Arc::default(),
             admin_access,
             has_temporary_state: temporary_state.is_some(),
             is_starting: Arc::new(AtomicBool::new(true)),
@@ -210,6 +213,7 @@ impl Node {
         ));
         let (member, arriving, mut obsolete) =
             Member::join(&start, bootstrap, cluster_port, redis, &mut tasks).await?;
+        (start.keys).follow(member.group.state_source(), member.cipher.clone());
         clients.spawn(
             &mut tasks,
             receive(
@@ -259,6 +263,7 @@ impl Node {
             &member.keyring,
         );
         catalog.restore().await?;
+        start.late.catalog.get_or_init(|| catalog.clone());
         clients.spawn(&mut tasks, catalog.clone().run());
         let stores = AddressPolicy::new(
             start.config.services.webhooks.for_rooms(),

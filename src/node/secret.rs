@@ -152,6 +152,15 @@ fn key(secret: &RootKey, purpose: &str) -> RandomizedNonceKey {
         .expect("the key has the algorithm's length")
 }
 
+/// Returns random letters and digits, without easily confused ones such as `0` and `O`.
+#[must_use]
+pub fn random_text(letters: usize) -> String {
+    const LETTERS: &[u8] = b"23456789abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ";
+    (0..letters)
+        .map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())]))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,7 @@ use flotilla_control::pressure::backlog::Backlog;
 use flotilla_control::pressure::{Gauge, Pressure};
 use flotilla_control::rebalance::{Plan, pressures};
 use flotilla_model::command::Command;
-use flotilla_model::id::{NodeId, RoomName, UnixMillis};
+use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_raft::Group;
 use flotilla_signal::config::SessionConfig;
 use flotilla_signal::connect::{Connect, HttpError};
@@ -21,7 +21,7 @@ use rand::Rng as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::audience::Audience;
-use crate::budget::{self, WriteBudget, WriteRates};
+use crate::budget::{self, ApiBudget, WriteRates};
 use crate::clock::wall_clock_ms;
 use crate::executor::Executor;
 use crate::hub::Hub;
@@ -69,7 +69,7 @@ pub struct Sessions {
     turns: Arc<Semaphore>,
     writes: WriteRates,
     /// Rate limiter for Raft log writes, shared by all server API calls.
-    api_budget: Mutex<WriteBudget>,
+    api_budget: Mutex<ApiBudget>,
     /// Each session records its proposal here, and each join reads it.
     backlog: Mutex<Backlog>,
     /// The control tasks update these two, and each join or resume reads them.
@@ -115,7 +115,7 @@ impl Sessions {
             backlog: Mutex::new(Backlog::new(Instant::now(), writes.commit_delay)),
             gauge: Mutex::new(gauge),
             rebalance: Mutex::new(rebalance),
-            api_budget: Mutex::new(WriteBudget::new(writes.api, Instant::now())),
+            api_budget: Mutex::new(ApiBudget::new(writes.api, Instant::now())),
         })
     }
 
@@ -159,7 +159,7 @@ impl Sessions {
         let former = self.register_rejoin(&connect, &inbox).await;
         let is_registered = former.is_some();
         let joining = Joining {
-            config: self.config.clone(),
+            config: self.config.shared_for(&connect.claims.project),
             connect,
             seed,
             wall: UnixMillis(wall_clock_ms()),
@@ -199,9 +199,8 @@ impl Sessions {
     ) -> Result<Option<OwnedSemaphorePermit>, HttpError> {
         let permission = connect.claims.permission();
         let subscribes = permission.can_subscribe && connect.parameters.auto_subscribe;
-        let work = connect.claims.video.as_ref().and_then(|video| {
-            let state = self.group.state();
-            let room = state.rooms.get(&RoomName(video.room.clone()))?;
+        let name = connect.claims.room_name();
+        let work = self.group.state().rooms.get(&name).and_then(|room| {
             join_work(room, self.config.node, (subscribes, permission.can_publish))
         });
         let Some(work) = work else {
@@ -242,14 +241,15 @@ impl Sessions {
     /// Counts a command against the server API's write rate limit. Returns false if the limit is
     /// exceeded.
     #[must_use]
-    pub fn may_write(&self, command: &Command) -> bool {
+    pub fn may_write(&self, project: &flotilla_model::id::ProjectId, command: &Command) -> bool {
         let now = Instant::now();
         let bytes = budget::size(command);
+        let limit = self.group.state().limits_of(project).changes_per_second;
         let mut budget = self
             .api_budget
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let may_write = budget.try_take(now, bytes);
+        let may_write = budget.try_take(now, (project, limit), bytes);
         if !may_write {
             self.metrics
                 .writes_limited

@@ -154,6 +154,11 @@ impl Stats {
             };
             if let Some(interval) = interval {
                 metrics.hops.observe(*hop, sample, &interval);
+                if let Hop::Uplink(peer) | Hop::Downlink(peer) = *hop
+                    && let Some(project) = self.history().project_of(SessionKey::of(peer).0)
+                {
+                    metrics.projects.count_bytes(&project, *hop, sample);
+                }
             }
             tokio::task::consume_budget().await;
         }
@@ -316,7 +321,10 @@ impl Service for Stats {
 
     async fn sessions(&self, request: Request<SessionsRequest>) -> Reply<Histories> {
         let SessionsRequest { room, identity } = request.into_inner();
-        encode(self.history().sessions_of(&room.into(), &identity.into()))
+        encode(self.history().sessions_of(
+            &flotilla_model::id::RoomName::from_key(room),
+            &identity.into(),
+        ))
     }
 
     async fn sources(&self, request: Request<SourcesRequest>) -> Reply<Histories> {

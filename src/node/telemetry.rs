@@ -18,6 +18,7 @@ pub mod audience;
 pub mod hops;
 pub mod logs;
 pub mod media;
+pub mod projects;
 #[cfg(test)]
 mod reference;
 mod regions;
@@ -137,6 +138,8 @@ metrics! {
         hops: hops::HopMetrics,
         /// Webhook and agent metrics.
         services: services::ServiceMetrics,
+        /// Metrics by project.
+        projects: projects::ProjectMetrics,
         /// Metrics about viewers.
         audience: audience::AudienceMetrics,
         /// Gauges and counters of the media engines.

@@ -130,7 +130,7 @@ impl<I: Inbox> Rooms<I> {
         let is_paused = sender.paused.is_some();
         if let Some(wait) = due_update {
             let update = proto::Backpressure {
-                room: name.0.clone(),
+                room: name.key().to_owned(),
                 sid: sid.0.clone(),
                 wait,
             };
@@ -149,7 +149,7 @@ impl<I: Inbox> Rooms<I> {
         from: NodeId,
         update: proto::Backpressure,
     ) {
-        let name = RoomName(update.room);
+        let name = RoomName::from_key(update.room);
         let local = self.rooms.get_mut(&name);
         if let Some(client) =
             local.and_then(|local| local.clients.get_mut(&ParticipantSid(update.sid)))

@@ -167,7 +167,7 @@ impl<'a> RoomContext<'a> {
     ) -> Self {
         Self {
             room,
-            name: fnv1a(name.as_str().as_bytes()),
+            name: fnv1a(name.key().as_bytes()),
             roster,
             viewers,
             produced,

@@ -150,7 +150,7 @@ impl Dependencies {
         let awaited = |room: &str, is_copy| {
             let revisions = self
                 .rooms
-                .get(&RoomName::from(room))
+                .get(&RoomName::from_key(room))
                 .copied()
                 .unwrap_or_default();
             self.floor

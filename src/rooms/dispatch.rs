@@ -158,7 +158,7 @@ impl<I: Inbox> Rooms<I> {
             let nodes = room.into_iter().flat_map(|room| room.nodes());
             for node in nodes.filter(|node| *node != self.node) {
                 let speakers = proto::Speakers {
-                    room: name.0.clone(),
+                    room: name.key().to_owned(),
                     speakers: levels
                         .iter()
                         .map(|(track, level)| proto::Speaker {

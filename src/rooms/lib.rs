@@ -690,7 +690,7 @@ impl<I: Inbox> Rooms<I> {
                 self.handle_checkpoint(now, (from, inbound.boot), checkpoint)
             }
             Body::Speakers(speakers) => {
-                if let Some(local) = self.rooms.get_mut(&RoomName(speakers.room)) {
+                if let Some(local) = self.rooms.get_mut(&RoomName::from_key(speakers.room)) {
                     let levels = speakers
                         .speakers
                         .into_iter()

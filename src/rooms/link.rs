@@ -117,7 +117,7 @@ pub(crate) fn to_proto(
     let message = &sent.message;
     let counter = message.counter.as_ref();
     proto::Data {
-        room: room.0.clone(),
+        room: room.key().to_owned(),
         channel: match message.channel {
             Channel::Reliable | Channel::Custom => 0,
             Channel::Lossy => 1,

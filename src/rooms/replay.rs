@@ -347,7 +347,7 @@ impl<I: Inbox> Rooms<I> {
                 last,
             });
         let request = proto::ReplayRequest {
-            room: name.0.clone(),
+            room: name.key().to_owned(),
             sid: moved.sid.0.clone(),
             identity: moved.identity.0.clone(),
             former: former.0,
@@ -421,7 +421,7 @@ impl<I: Inbox> Rooms<I> {
         {
             for (sid, session) in local.clients.iter_mut().filter(|(sid, _)| *sid != sender) {
                 let request = proto::ReplayRequest {
-                    room: name.0.clone(),
+                    room: name.key().to_owned(),
                     sid: sid.0.clone(),
                     revision: self.revision.0,
                     request_id: self.last_id,
@@ -470,7 +470,7 @@ impl<I: Inbox> Rooms<I> {
         from: NodeId,
         request: proto::ReplayRequest,
     ) {
-        let name = RoomName(request.room.clone());
+        let name = RoomName::from_key(request.room.clone());
         let sid = ParticipantSid(request.sid.clone());
         let room = self.state.rooms.get(&name);
         let moved = match request.viewer_lag_ms {

@@ -77,7 +77,7 @@ impl<I: Inbox> Rooms<I> {
         boot: BootId,
         end: proto::ReplayEnd,
     ) {
-        let room = RoomName(end.room);
+        let room = RoomName::from_key(end.room);
         let sid = ParticipantSid(end.sid);
         let local = self.rooms.get_mut(&room);
         if let Some(client) = local.and_then(|local| local.clients.get_mut(&sid)) {

@@ -199,7 +199,7 @@ impl<I: Inbox> Rooms<I> {
     pub(crate) fn handle_data(&mut self, now: Instant, from: NodeId, mut data: proto::Data) {
         let origin = self.origin(from);
         let is_lost = self.state.node(from).is_some_and(|one| one.state.is_lost());
-        let name = RoomName(std::mem::take(&mut data.room));
+        let name = RoomName::from_key(std::mem::take(&mut data.room));
         let is_standby_copy = data.is_standby_copy();
         let only = ParticipantSid(std::mem::take(&mut data.only));
         let at = ago(now, data.age_ms).unwrap_or(now);

@@ -154,6 +154,7 @@ impl WorkerSession {
         Ok(Self {
             id,
             pool: Pool {
+                project: claims.project.stored(),
                 agent_name: request.agent_name,
                 deployment: request.deployment,
                 namespace: request.namespace.unwrap_or_default(),
@@ -385,7 +386,7 @@ impl WorkerSession {
         // On LiveKit no dispatch waits for a worker, so the room expects only one agent.
         let mut initial = self.initial.iter().flatten();
         if initial
-            .any(|(id, (name, ..))| name.as_str() == room.name && self.assigned.contains_key(id))
+            .any(|(id, (name, ..))| name.name() == room.name && self.assigned.contains_key(id))
         {
             return Step::Discard("already_dispatched");
         }

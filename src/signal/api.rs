@@ -89,6 +89,7 @@ impl Method {
     ///
     /// Returns the Twirp error to send to the caller.
     pub fn parse(self, request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError> {
+        assert_eq!(request.claims.project, request.config.project);
         (self.handler)(request, ids)
     }
 }
@@ -162,7 +163,7 @@ pub struct ApiRequest<'a> {
     pub body: &'a [u8],
     /// The claims of the verified token.
     pub claims: &'a Claims,
-    /// The node's configuration.
+    /// The settings for the token's project.
     pub config: &'a SessionConfig,
     /// The caller's idempotency key, which is the same for all retries of a call.
     pub request_id: Option<RequestId>,
@@ -310,11 +311,16 @@ impl ApiRequest<'_> {
         Err(ApiError::not_permitted())
     }
 
+    /// Returns the caller's room with this name.
+    fn room(&self, name: &str) -> RoomName {
+        RoomName::new(&self.config.project, name)
+    }
+
     fn require_admin(&self, room: &str) -> Result<RoomName, ApiError> {
         if !self.claims.administers(room) {
             return Err(ApiError::not_permitted());
         }
-        Ok(RoomName(room.to_owned()))
+        Ok(self.room(room))
     }
 
     fn room_name(&self, name: String) -> Result<RoomName, ApiError> {
@@ -326,7 +332,7 @@ impl ApiRequest<'_> {
             name.len(),
             self.config.limits.room_name_bytes_max,
         )?;
-        Ok(RoomName(name))
+        Ok(self.room(&name))
     }
 
     fn default_room(&self, name: String, ids: &mut IdSource) -> Result<CreateRoom, ApiError> {

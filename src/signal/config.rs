@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_model::id::NodeId;
+use flotilla_model::id::{NodeId, ProjectId};
 use flotilla_model::participant::Client;
 use flotilla_model::room::{Room, RoomOptions, RoomSetup};
 
@@ -12,8 +12,10 @@ use crate::quirks::has_rust_core;
 use crate::seal::Cipher;
 use crate::token::Keys;
 
+mod project;
 mod store;
 
+pub use project::parse_presets;
 pub use store::Store;
 
 /// Number of one participant's tracks that automatic egress records at once.
@@ -247,6 +249,8 @@ pub struct IngressConfig {
 pub struct SessionConfig {
     /// This node's id.
     pub node: NodeId,
+    /// The project that these settings are for. See [`Self::for_project`].
+    pub project: ProjectId,
     /// The name of this node's region.
     pub region: String,
     /// The version reported to clients, see [`COMPATIBLE_VERSION`].
@@ -354,6 +358,7 @@ impl SessionConfig {
         };
         Self {
             node,
+            project: ProjectId::DEFAULT,
             region: String::new(),
             server_version: COMPATIBLE_VERSION.to_owned(),
             debug_info: String::new(),

@@ -78,6 +78,7 @@ impl From<&Rejection> for HttpError {
             Rejection::RoomNotFound => 404,
             Rejection::TokenRevoked | Rejection::NotPermitted(_) => 401,
             Rejection::LimitExceeded(_) => 400,
+            Rejection::ProjectLimit(_) => 429,
             _ => 503,
         };
         Self {
@@ -205,7 +206,10 @@ pub fn connect(
 }
 
 pub(crate) fn check_preset(claims: &Claims, config: &SessionConfig) -> Result<(), HttpError> {
-    let template = RoomTemplate::of_token(claims, config).map(drop);
+    if claims.room_preset.is_empty() {
+        return Ok(());
+    }
+    let template = RoomTemplate::of_token(claims, &config.for_project(&claims.project)).map(drop);
     template.map_err(|unknown| HttpError::bad_request(unknown.to_string()))
 }
 

@@ -35,7 +35,7 @@ pub fn room(room: &Room, viewers: u32, enabled_codecs: &[EnabledCodec]) -> proto
 pub fn room_summary(summary: &RoomSummary, enabled_codecs: &[EnabledCodec]) -> proto::Room {
     let named = proto::Room {
         sid: summary.sid.to_string(),
-        name: summary.name.to_string(),
+        name: summary.name.name().to_owned(),
         ..proto::Room::default()
     };
     let Some(room) = &summary.details else {

@@ -102,7 +102,7 @@ impl TurnUser {
         let expiry: u64 = expiry.parse().ok()?;
         let secret = match key {
             "" => encode(&cipher.seal_with(b"TURN", Vec::new())),
-            key => keys.secret(key)?,
+            key => keys.find(key)?.1,
         };
         let hashed = format!("{secret}|{sid}|{expiry}");
         Some(Self {

@@ -97,7 +97,8 @@ impl IdSource {
 }
 
 /// Writes the lowest 60 of `bits` as a sid with the given prefix.
-pub(crate) fn format_sid(prefix: &str, mut bits: u64) -> String {
+#[must_use]
+pub fn format_sid(prefix: &str, mut bits: u64) -> String {
     let mut sid = String::with_capacity(prefix.len() + SID_LETTERS);
     sid.push_str(prefix);
     for _ in 0..SID_LETTERS {

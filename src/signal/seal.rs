@@ -25,7 +25,8 @@ impl Cipher {
     }
 
     /// Encrypts a message.
-    pub(crate) fn seal(&self, message: &impl Message) -> Sealed {
+    #[must_use]
+    pub fn seal(&self, message: &impl Message) -> Sealed {
         Sealed(self.seal_with(&[], message.encode_to_vec()))
     }
 

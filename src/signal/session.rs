@@ -364,13 +364,7 @@ impl Session {
         let mut ids = IdSource::new(joining.seed);
         let sid = former.map_or_else(|| ids.participant(), |former| former.sid.clone());
         let identity = Identity(claims.identity().to_owned());
-        let room = RoomName(
-            claims
-                .video
-                .as_ref()
-                .map(|video| video.room.clone())
-                .unwrap_or_default(),
-        );
+        let room = claims.room_name();
         let mut core = Core::new(
             joining.config,
             ids,
@@ -557,7 +551,7 @@ impl Session {
         self.core.kind.has_signalling()
             && !rejoin::is_replaced(claims, record)
             && claims.identity() == self.core.identity.as_str()
-            && claims.joinable_room(Some(self.core.room.as_str())).is_ok()
+            && claims.joinable_room(Some(&self.core.room)).is_ok()
             && reconnect
                 .sid
                 .as_ref()

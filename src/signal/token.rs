@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use flotilla_model::State;
-use flotilla_model::id::{Identity, UnixMillis};
+use flotilla_model::id::{Identity, ProjectId, RoomName, UnixMillis};
 use flotilla_model::permission::Permission;
 use flotilla_model::track::Source;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
@@ -45,7 +45,7 @@ pub enum TokenError {
     /// The signature algorithm is not HS256.
     #[error("access token must be signed with HS256")]
     Algorithm,
-    /// `iss` is not a configured API key.
+    /// `iss` is no API key, or one of a suspended project.
     #[error("access token was issued with an unknown API key")]
     UnknownKey,
     /// Signature does not match.
@@ -171,6 +171,9 @@ pub struct Claims {
     /// The key and secret that have signed the token. It is no claim: only a verification sets it.
     #[serde(skip)]
     pub signer: Fingerprint,
+    /// The project of that key. It is no claim either.
+    #[serde(skip)]
+    pub project: ProjectId,
 }
 
 /// The state from which any node can continue a viewer's session, beside the token's other claims.
@@ -234,7 +237,7 @@ impl Claims {
     /// Returns [`TokenError::Revoked`].
     pub fn check_revocation(&self, state: &State) -> Result<(), TokenError> {
         if state.is_revoked(
-            &self.room().into(),
+            &self.room_name(),
             [&self.identity().into()],
             self.issued_at(),
         ) {
@@ -252,7 +255,7 @@ impl Claims {
     pub fn check_permission_change(&self, state: &State) -> Result<(), TokenError> {
         let identity = Identity::from(self.identity());
         if state.is_permission_revoked(
-            &self.room().into(),
+            &self.room_name(),
             &identity,
             self.issued_at(),
             &self.permission(),
@@ -266,6 +269,12 @@ impl Claims {
     #[must_use]
     pub fn room(&self) -> &str {
         self.video.as_ref().map_or("", |video| &video.room)
+    }
+
+    /// Returns that room within the token's project.
+    #[must_use]
+    pub fn room_name(&self) -> RoomName {
+        RoomName::new(&self.project, self.room())
     }
 
     /// Returns the expiry time.
@@ -347,7 +356,10 @@ impl Claims {
     /// # Errors
     ///
     /// Fails if the token lacks the join grant, a room or an identity, or is for another room.
-    pub fn joinable_room<'a>(&'a self, requested: Option<&str>) -> Result<&'a str, TokenError> {
+    pub fn joinable_room<'a>(
+        &'a self,
+        requested: Option<&RoomName>,
+    ) -> Result<&'a str, TokenError> {
         let video = self.video.as_ref().ok_or(TokenError::NoJoin)?;
         if !video.room_join {
             return Err(TokenError::NoJoin);
@@ -355,7 +367,7 @@ impl Claims {
         if video.room.is_empty() {
             return Err(TokenError::NoRoom);
         }
-        if requested.is_some_and(|room| !room.is_empty() && room != video.room) {
+        if requested.is_some_and(|room| *room != self.room_name()) {
             return Err(TokenError::OtherRoom);
         }
         if self.identity().is_empty() {
@@ -448,7 +460,7 @@ impl<'a> Parts<'a> {
 pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, TokenError> {
     let parts = Parts::of(token)?;
     let mut claims = parts.claims()?;
-    let secret = keys.secret(&claims.iss).ok_or(TokenError::UnknownKey)?;
+    let (project, secret) = keys.find(&claims.iss).ok_or(TokenError::UnknownKey)?;
     let key = DecodingKey::from_secret(secret.as_bytes()).map_err(|_| TokenError::Signature)?;
     match jsonwebtoken::crypto::verify(
         parts.signature,
@@ -461,6 +473,7 @@ pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, Token
     }
     check_times(&claims, now)?;
     claims.signer = Fingerprint::of(&claims.iss, &secret);
+    claims.project = project;
     Ok(claims)
 }
 

@@ -144,11 +144,12 @@ impl Caller {
         if settings.is_enabled == Some(false) {
             return Err(HttpError::new(403, "the ingress is disabled"));
         }
-        if settings.room.as_str().is_empty() {
+        if settings.room.name().is_empty() {
             let text = "the ingress has no room; set one with UpdateIngress";
             return Err(HttpError::new(403, text));
         }
         let claims = Claims {
+            project: settings.room.project(),
             sub: settings.identity.to_string(),
             name: settings.participant_name.clone(),
             metadata: settings.participant_metadata.clone(),
@@ -156,7 +157,7 @@ impl Caller {
             attributes: [(ID_ATTRIBUTE.to_owned(), ingress.id.to_string())].into(),
             video: Some(VideoGrant {
                 room_join: true,
-                room: settings.room.to_string(),
+                room: settings.room.name().to_owned(),
                 can_subscribe: Some(false),
                 can_publish_data: Some(false),
                 ..VideoGrant::default()

@@ -103,7 +103,7 @@ impl Handler for Node {
         let text = |bytes: &[u8]| {
             String::from_utf8(bytes.to_vec()).map_err(|_| Status::invalid_argument("not UTF-8"))
         };
-        let room = RoomName(text(&request.key)?);
+        let room = RoomName::from_key(text(&request.key)?);
         let set = || -> Result<Command, Status> {
             Ok(Command::SetRoomMetadata {
                 room: room.clone(),

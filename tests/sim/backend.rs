@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use flotilla_model::id::{BootId, NodeId, ParticipantSid, RoomName};
+use flotilla_model::id::{BootId, NodeId, ParticipantSid};
 use flotilla_rooms::receipt::Receipt;
 use flotilla_signal::data::{DataOut, content};
 use flotilla_signal::media::Channel;
@@ -109,7 +109,7 @@ impl World {
 
     /// Sends the message of the call that `began` then, once the node's linearizable read has completed.
     pub fn send_data_read(&mut self, id: u64, number: usize, began: Time, done: bool) {
-        let room = RoomName(self.clients[number].room.clone());
+        let room = self.clients[number].room.clone();
         let state = Arc::clone(self.node(id).replica.state());
         let is_current = done && self.process(id).rooms.revision() >= state.revision;
         let backend = &mut self.clients[number].backend;

@@ -27,6 +27,8 @@ macro_rules! bugs {
 }
 
 bugs! {
+    /// A join takes its room from the token, but not its project.
+    ProjectIgnored = "project-ignored",
     /// A log entry is acknowledged before it is synced to disk.
     AckBeforeSync = "ack-before-sync",
     /// A vote is granted without being persisted.

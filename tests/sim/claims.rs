@@ -56,7 +56,7 @@ impl World {
         );
         let request = proto::ClaimRequest {
             batch: Vec::new(),
-            room: task.room.0.clone(),
+            room: task.room.key().to_owned(),
             sid: task.sid.0.clone(),
             epoch: epoch.0,
             new_home: id,
@@ -85,7 +85,10 @@ impl World {
         process
             .checkpoints
             .put_claim(now, &sid, NodeId(from), epoch);
-        if let Some(inbox) = process.rooms.inbox_of(&request.room.as_str().into(), &sid) {
+        if let Some(inbox) = process
+            .rooms
+            .inbox_of(&RoomName::from_key(&request.room), &sid)
+        {
             inbox.deliver(flotilla_node::inbox::Message::Release(epoch, done));
         }
         let session = process
@@ -110,7 +113,7 @@ impl World {
         let now = self.instant();
         let suspends = self.bug != Some(Bug::LateSessionKeepsSending);
         for mut call in std::mem::take(&mut self.process(id).incoming_claims) {
-            let room = call.request.room.as_str().into();
+            let room = RoomName::from_key(&call.request.room);
             let sid = call.request.sid.as_str().into();
             let to = call.request.new_home;
             let is_releasing = call.released.try_recv() == Err(oneshot::error::TryRecvError::Empty);

@@ -79,7 +79,7 @@ pub struct Client {
     /// Participant identity.
     pub identity: String,
     /// Room name.
-    pub room: String,
+    pub room: flotilla_model::id::RoomName,
     /// State of the signal connection.
     pub phase: Phase,
     /// Participant sid of the current session.
@@ -133,12 +133,15 @@ pub struct Client {
 impl Client {
     /// Creates a client that has not joined yet.
     #[must_use]
-    pub fn new(number: usize, rng: &mut Rng) -> Self {
+    pub fn new(number: usize, project: &flotilla_model::id::ProjectId, rng: &mut Rng) -> Self {
         let rooms = 1 + number / 6;
         Self {
             number,
             identity: format!("c{number}"),
-            room: format!("r{}", rng.below(rooms as u64)),
+            room: flotilla_model::id::RoomName::new(
+                project,
+                &format!("r{}", rng.below(rooms as u64)),
+            ),
             phase: Phase::Out,
             sid: None,
             association: None,
@@ -462,8 +465,10 @@ impl World {
                         .others
                         .insert(ParticipantSid(other.sid), other.identity);
                 }
+                let project = &self.clients[number].room.project();
                 self.fact(&Fact::Joined {
                     client: number,
+                    project,
                     sid: &sid,
                     instead_of: if resumed { before.as_ref() } else { None },
                 });

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, ParticipantUpdate, Reply};
-use flotilla_model::id::{Identity, NodeId, RoomName, UnixMillis};
+use flotilla_model::id::{Identity, NodeId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 
 use crate::client::Timer;
@@ -562,10 +562,7 @@ impl World {
         let number = self.rng.below(self.clients.len() as u64) as usize;
         let (room, identity) = {
             let client = &self.clients[number];
-            (
-                RoomName(client.room.clone()),
-                Identity(client.identity.clone()),
-            )
+            (client.room.clone(), Identity(client.identity.clone()))
         };
         let Some(at) = self.any_running() else {
             return;

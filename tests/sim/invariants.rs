@@ -18,6 +18,7 @@ pub mod node_loss;
 pub mod once;
 pub mod owner;
 pub mod presence;
+pub mod project;
 pub mod read;
 pub mod relay;
 pub mod revocation;
@@ -66,6 +67,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<sid::Stable>::default(),
         Box::<data::ExactlyOnce>::default(),
         Box::<relay::RelaysMatchRoutes>::default(),
+        Box::<project::Isolation>::default(),
         Box::<revocation::Revocation>::default(),
         Box::<room::SingleRoom>::default(),
         Box::<homes::LiveHomes>::default(),

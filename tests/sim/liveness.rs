@@ -13,10 +13,12 @@ use flotilla_control::orphans::Orphan;
 use flotilla_control::pressure::{Cause, OVERLOADED, Pressure};
 use flotilla_control::rebalance::Reason;
 use flotilla_model::State;
+use flotilla_model::catalog::{CatalogCommand, Value};
 use flotilla_model::cluster::{LivenessEpoch, LossCause};
 use flotilla_model::command::Command;
 use flotilla_model::id::NodeId;
 use flotilla_model::participant::LeaveReason;
+use flotilla_model::project::Project;
 use flotilla_node::inbox::Message as InboxMessage;
 
 use crate::bug::Bug;
@@ -79,6 +81,14 @@ impl World {
         if !waits {
             let record = process.record.clone();
             self.propose(id, Command::PutNode(record), Waiter::Register);
+            if let Some(project) = self.plan.second_project() {
+                let project = Project {
+                    id: project,
+                    ..Project::default()
+                };
+                let create = CatalogCommand::Create(Value::Project(project));
+                self.propose(id, create.into(), Waiter::Project);
+            }
         }
     }
 

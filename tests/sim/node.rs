@@ -84,6 +84,8 @@ pub enum Waiter {
     Session(u64),
     /// The node's registration at startup.
     Register,
+    /// The creation of the second project, which each starting node repeats.
+    Project,
     /// The registration that a node repeats to regain its expired lease.
     Recovery,
     /// The barrier write of a node that is regaining its lease. Its completion proves that all
@@ -600,7 +602,7 @@ impl World {
             Waiter::NodeLoss(suspect) => self.process(id).detector.allow_recheck(suspect),
             Waiter::Expire => self.process(id).expiring = false,
             Waiter::Admin(operation) => self.admin_decided(operation, &result),
-            Waiter::Orphan | Waiter::Moves => {}
+            Waiter::Orphan | Waiter::Moves | Waiter::Project => {}
         }
     }
 }

@@ -117,6 +117,7 @@ pub enum Fact<'a> {
     /// A client received a join response.
     Joined {
         client: usize,
+        project: &'a flotilla_model::id::ProjectId,
         sid: &'a ParticipantSid,
         instead_of: Option<&'a ParticipantSid>,
     },

@@ -136,6 +136,8 @@ pub struct Plan {
     pub voters: u64,
     /// Number of clients.
     pub clients: usize,
+    /// Whether every other client belongs to a second project, whose rooms have the same names.
+    pub has_two_projects: bool,
     /// The faults to inject.
     pub faults: Vec<Timed>,
     /// The deliberate bug to enable in this run, if any.
@@ -152,6 +154,12 @@ const HEAL_DELAY_MS: u64 = 1_000;
 pub const SETTLE_MS: u64 = 42_000;
 
 impl Plan {
+    /// Returns the id of the second project, if there is one.
+    #[must_use]
+    pub fn second_project(&self) -> Option<flotilla_model::id::ProjectId> {
+        (self.has_two_projects).then(|| flotilla_model::id::ProjectId::generate(0))
+    }
+
     /// Generates a random cluster size and fault schedule from `seed`. Each schedule uses only a
     /// few fault kinds, so that they repeat and overlap (swarm testing, Groce 2012).
     #[must_use]
@@ -199,6 +207,7 @@ impl Plan {
             nodes,
             voters,
             clients,
+            has_two_projects: seed % 3 == 2,
             faults,
             bug: None,
         }
@@ -262,6 +271,9 @@ impl fmt::Display for Plan {
             write!(f, " bug {bug}")?;
         }
         writeln!(f)?;
+        if self.has_two_projects {
+            writeln!(f, "projects 2")?;
+        }
         for fault in &self.faults {
             let name = fault.kind.name();
             writeln!(
@@ -312,9 +324,15 @@ impl FromStr for Plan {
                         nodes: number(nodes)?,
                         voters: number(voters)?,
                         clients: number(clients)? as usize,
+                        has_two_projects: false,
                         faults: Vec::new(),
                         bug,
                     });
+                }
+                ["projects", "2"] => {
+                    plan.as_mut()
+                        .ok_or("the seed line must come first")?
+                        .has_two_projects = true;
                 }
                 ["at", at, kind, target, "for", span] => {
                     let found = Kind::ALL.iter().find(|(_, name)| *name == kind);

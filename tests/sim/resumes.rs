@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_control::resume::{Client, Home, Record, Resume, Step, View};
-use flotilla_model::id::{NodeId, RoomName};
+use flotilla_model::id::NodeId;
 use flotilla_signal::connect::Connect;
 use flotilla_signal::session::may_adopt;
 
@@ -30,9 +30,8 @@ pub struct PendingResume {
 impl World {
     /// Handles a WebSocket upgrade request that asks to resume.
     pub fn begin_resume(&mut self, id: u64, client: usize, connection: u64, connect: Box<Connect>) {
-        let room = connect.claims.video.as_ref().map(|video| &video.room);
         let resuming = Client {
-            room: RoomName(room.cloned().unwrap_or_default()),
+            room: connect.claims.room_name(),
             identity: connect.claims.identity().into(),
             sid: (connect.parameters.reconnect.as_ref()).and_then(|one| one.sid.clone()),
             is_viewer: false,
@@ -117,7 +116,7 @@ impl World {
             .and_then(|room| room.participants.get(identity))
             .filter(|one| {
                 let reconnect = parameters.reconnect.as_ref();
-                reconnect.is_some_and(|reconnect| may_adopt(claims, reconnect, room.as_str(), one))
+                reconnect.is_some_and(|reconnect| may_adopt(claims, reconnect, room, one))
             });
         let heard = voters
             .iter()

@@ -267,12 +267,16 @@ impl World {
         let now = self.instant();
         let wall = self.wall(id);
         let seed = self.rng.seed();
+        let mut connect = *connect;
+        if self.bug == Some(Bug::ProjectIgnored) {
+            connect.claims.project = Default::default();
+        }
         let process = self.process(id);
         let session = Session::join(
             now,
             Joining {
-                config: Arc::clone(&process.config),
-                connect: *connect,
+                config: process.config.shared_for(&connect.claims.project),
+                connect,
                 seed,
                 wall,
             },
@@ -746,7 +750,7 @@ impl World {
             return;
         };
         let checkpoint = mesh::Checkpoint {
-            room: task.room.0.clone(),
+            room: task.room.key().to_owned(),
             sid: task.sid.0.clone(),
             epoch: epoch.0,
             publisher: "keys".into(),

@@ -203,7 +203,13 @@ impl World {
         }
         let mut rng = self.rng.fork(7);
         for number in 0..self.plan.clients {
-            self.clients.push(Client::new(number, &mut rng));
+            let project = if number % 2 == 1 {
+                self.plan.second_project()
+            } else {
+                None
+            };
+            self.clients
+                .push(Client::new(number, &project.unwrap_or_default(), &mut rng));
             let at = Time(ms(1500) + rng.range(0, ms(2500)));
             self.at(at, SimEvent::Client(number, Timer::Join));
             let beat = Time(rng.range(0, ms(400)));

@@ -182,7 +182,7 @@ impl Checker {
             }
         }
         for room in state.rooms.values() {
-            if let Some(register) = history.registers.get_mut(room.name.as_str()) {
+            if let Some(register) = history.registers.get_mut(room.name.name()) {
                 register.floor = register.floor.max(room.version.0);
             }
         }
@@ -294,15 +294,18 @@ impl History {
 
     fn check_registers(&mut self, state: &State) {
         let registers = state.rooms.values();
-        let registers = registers.filter(|room| room.name.as_str().starts_with(REGISTER));
+        let registers = registers.filter(|room| room.name.name().starts_with(REGISTER));
         for room in registers {
-            self.incarnation(room.name.as_str(), room.sid.as_str());
+            self.incarnation(room.name.name(), room.sid.as_str());
             let version = room.version.0;
             if room.metadata.is_empty() {
-                let register = self.registers.entry(room.name.to_string()).or_default();
+                let register = self
+                    .registers
+                    .entry(room.name.name().to_owned())
+                    .or_default();
                 register.base = Some(version);
             } else {
-                self.value(room.name.as_str(), version, &room.metadata);
+                self.value(room.name.name(), version, &room.metadata);
             }
         }
     }
@@ -348,7 +351,7 @@ impl History {
 }
 
 fn version_of(state: &State, name: &str) -> u64 {
-    let room = state.rooms.values().find(|room| room.name.as_str() == name);
+    let room = state.rooms.values().find(|room| room.name.name() == name);
     room.map_or(0, |room| room.version.0)
 }
 

@@ -331,7 +331,7 @@ impl Client {
                     .checker
                     .note(format_args!("{own} joined at node {}", self.node));
                 self.shared.checker.history().stats.sessions += 1;
-                let room = self.session.room().to_string();
+                let room = self.session.room().name().to_owned();
                 self.shared.workload.session_begun(self.node, &own, &room);
             }
             Some(Message::TrackPublished(published)) => {

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use flotilla_config::Config;
-use flotilla_node::api::admin::Starting;
 use flotilla_node::api::admin::proto::{self, LogId, RegionStatus};
+use flotilla_node::api::admin::{NAMED_PREFIX, Starting};
 
 use self::client::Client;
 pub(super) use self::client::TlsFiles;
@@ -16,15 +16,29 @@ pub(super) use self::client::TlsFiles;
 mod client;
 mod json;
 mod participant;
+pub(super) mod project;
 mod table;
 #[cfg(test)]
 mod tests;
+mod token;
 mod tree;
 mod watch;
 
 /// Inspect or change a cluster through a node's admin port.
 #[derive(Args, Clone)]
 pub(crate) struct AdminArgs {
+    #[command(flatten)]
+    pub(super) port: PortArgs,
+    /// Name or id of the project whose rooms are meant. By default the token's project, or else `default`.
+    #[arg(long, global = true)]
+    project: Option<String>,
+    #[command(subcommand)]
+    command: AdminCommand,
+}
+
+// How a command reaches an admin port. A doc comment would become the command's description.
+#[derive(Args, Clone)]
+pub(crate) struct PortArgs {
     /// Admin address of a node: `host:port`, or `https://host:port` for TLS.
     #[arg(
         long,
@@ -34,7 +48,7 @@ pub(crate) struct AdminArgs {
         default_value = "127.0.0.1:7891"
     )]
     address: String,
-    /// The node's `admin.token`. On the node's machine, the command finds a generated token by itself.
+    /// The node's `admin.token`, or a named token. On the node's machine, the command finds a generated token by itself.
     #[arg(
         long,
         global = true,
@@ -53,11 +67,41 @@ pub(crate) struct AdminArgs {
     consistency: Consistency,
     #[command(flatten)]
     tls: TlsFiles,
-    #[command(subcommand)]
-    command: AdminCommand,
 }
 
-impl AdminArgs {
+impl PortArgs {
+    /// Creates a client for the node at `--address`, or for that of `--config`.
+    async fn connect(&self, project: Option<&str>) -> anyhow::Result<Client> {
+        let mut args = self.clone();
+        if self.config.is_some() {
+            let source = super::ConfigArgs {
+                config: self.config.clone(),
+                ..Default::default()
+            };
+            args.direct_to(&source.load(&[])?);
+            // A named token must not silently gain the rights of the one in the file.
+            args.token = self
+                .token
+                .clone()
+                .filter(|token| token.starts_with(NAMED_PREFIX))
+                .or(args.token);
+        }
+        let consistency = match args.consistency {
+            Consistency::Linearizable => proto::Consistency::Linearizable,
+            Consistency::Stale => proto::Consistency::Stale,
+        };
+        let client = Client::new(&args.address, args.token.as_deref(), &args.tls, consistency);
+        client.await?.about(project)
+    }
+
+    fn print(&self, (json, text): (serde_json::Value, String)) -> anyhow::Result<()> {
+        emit(&if self.json {
+            format!("{json:#}\n")
+        } else {
+            text
+        })
+    }
+
     /// Takes the address and the token from a node's configuration.
     pub(super) fn direct_to(&mut self, config: &Config) {
         let scheme = if config.admin_tls.is_some() {
@@ -107,6 +151,9 @@ enum AdminCommand {
     Status,
     /// Print a link to the console that signs in. It has the admin token, so do not share it.
     Console,
+    /// Create, list or delete the named tokens of the admin port.
+    #[command(subcommand)]
+    Token(token::TokenCommand),
     /// List nodes with their state and load.
     Nodes,
     /// List regions with their status, lag and RTT.
@@ -253,25 +300,21 @@ enum AdminCommand {
 ///
 /// # Errors
 /// Fails if the node is unreachable or returns an error.
-pub(crate) async fn run(mut args: AdminArgs) -> anyhow::Result<()> {
-    if let Some(file) = args.config.take() {
-        let source = super::ConfigArgs {
-            config: Some(file),
-            ..Default::default()
-        };
-        args.direct_to(&source.load(&[])?);
+pub(crate) async fn run(args: AdminArgs) -> anyhow::Result<()> {
+    let port = &args.port;
+    let mut client = port.connect(args.project.as_deref()).await?;
+    let print = |output| port.print(output);
+    match args.command {
+        AdminCommand::Watch { room, after } => {
+            return watch::run(&mut client, room.unwrap_or_default(), after, port.json).await;
+        }
+        AdminCommand::Token(command) => {
+            return print(
+                token::execute(&client, command, args.project.unwrap_or_default()).await?,
+            );
+        }
+        _ => {}
     }
-    let mut client = client(&args).await?;
-    if let AdminCommand::Watch { room, after } = args.command {
-        return watch::run(&mut client, room.unwrap_or_default(), after, args.json).await;
-    }
-    let print = |(json, text): (serde_json::Value, String)| {
-        emit(&if args.json {
-            format!("{json:#}\n")
-        } else {
-            text
-        })
-    };
     if !matches!(args.command, AdminCommand::Status) {
         return print(execute(&mut client, args.command).await?);
     }
@@ -311,7 +354,7 @@ async fn status(
 
 /// Returns the bytes of a backup file from the node that `args` names.
 pub(super) async fn download_backup(args: &AdminArgs) -> anyhow::Result<Vec<u8>> {
-    client(args).await?.backup().await
+    args.port.connect(None).await?.backup().await
 }
 
 /// Returns the health of a node's region, and that node's checks of all nodes.
@@ -324,15 +367,6 @@ pub(super) async fn check_nodes(
     Ok((client.status().await?.status, client.check_nodes().await?))
 }
 
-/// Creates a client for the node at `--address`.
-async fn client(args: &AdminArgs) -> anyhow::Result<Client> {
-    let consistency = match args.consistency {
-        Consistency::Linearizable => proto::Consistency::Linearizable,
-        Consistency::Stale => proto::Consistency::Stale,
-    };
-    Client::new(&args.address, args.token.as_deref(), &args.tls, consistency).await
-}
-
 /// Executes a command and returns its output as JSON and as text.
 async fn execute(
     client: &mut Client,
@@ -342,7 +376,12 @@ async fn execute(
         AdminCommand::Status => status(client).await?.1,
         AdminCommand::Console => {
             // Without this call, a wrong token or address would show only in the browser.
-            client.report().await?;
+            let request = proto::GetAccessRequest {};
+            client
+                .call(request, async |mut to, request| {
+                    to.get_access(request).await
+                })
+                .await?;
             let link = client.console_link();
             (serde_json::json!({ "url": link }), format!("{link}\n"))
         }
@@ -508,6 +547,7 @@ async fn change(
         }
         AdminCommand::Status
         | AdminCommand::Console
+        | AdminCommand::Token(_)
         | AdminCommand::Nodes
         | AdminCommand::Regions
         | AdminCommand::Rooms

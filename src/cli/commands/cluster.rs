@@ -70,7 +70,7 @@ pub(super) fn administer(config: &Config, words: &[&str]) -> anyhow::Result<()> 
 /// Returns the arguments `words` of `flotilla admin`, directed to the configured node.
 pub(super) fn admin_args(config: &Config, words: &[&str]) -> anyhow::Result<AdminArgs> {
     let mut admin = Admin::try_parse_from(["flotilla"].iter().chain(words))?;
-    admin.args.direct_to(config);
+    admin.args.port.direct_to(config);
     Ok(admin.args)
 }
 

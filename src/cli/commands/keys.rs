@@ -1,9 +1,8 @@
 //! `flotilla generate-keys`: prints a random API key, API secret and cluster secret.
 
-use super::print;
+use flotilla_node::secret::random_text as text;
 
-/// Alphanumeric characters, without easily confused ones such as `0` and `O`.
-const LETTERS: &[u8] = b"23456789abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ";
+use super::print;
 
 pub(super) fn run() -> anyhow::Result<()> {
     print(&format!(
@@ -13,12 +12,6 @@ pub(super) fn run() -> anyhow::Result<()> {
         text(44),
     ));
     Ok(())
-}
-
-fn text(letters: usize) -> String {
-    (0..letters)
-        .map(|_| char::from(LETTERS[rand::random_range(0..LETTERS.len())]))
-        .collect()
 }
 
 #[cfg(test)]

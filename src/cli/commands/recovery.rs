@@ -97,15 +97,15 @@ pub(super) fn restore(args: &RestoreArgs) -> anyhow::Result<()> {
     );
     if restored.lacks_catalog {
         lost += "\nThe catalog is lost, with its ingresses, SIP trunks and dispatch rules, because the backup has another cluster secret.";
-    } else if !restored.catalog.is_empty() {
+    } else if let total @ 1.. = restored.records.len() + restored.credentials.len() {
         lost += "\nThese records and their secrets are valid, even if you have deleted or disabled them since:";
-        for entry in restored.catalog.iter().take(ENTRIES_LISTED_MAX) {
-            let key = entry.value.key();
-            lost += &format!("\n  {} {} {:?}", key.kind, key.id, entry.value.name());
+        let records = restored.records.iter().take(ENTRIES_LISTED_MAX);
+        // No credential may come back unnamed.
+        for record in records.chain(&restored.credentials) {
+            lost += &format!("\n  {record}");
         }
         lost += &format!(
-            "\nRecords in total: {}. List them with the server API, and delete them again where needed.",
-            restored.catalog.len()
+            "\nRecords in total: {total}. List them with the server API or `flotilla project`, and delete them again where needed."
         );
     }
     if config.is_single && matches!(config.bus, Some(flotilla_config::BusConfig::Redis(_))) {

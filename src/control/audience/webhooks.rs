@@ -325,15 +325,16 @@ fn events(
     };
     let webhooks = state.webhooks_of(room).into_iter();
     let wanting = webhooks.filter(|webhook| webhook.wants(notice.name()));
-    let mut receivers: Vec<_> = wanting.map(|webhook| &webhook.receiver).collect();
+    let mut receivers: Vec<_> = wanting.map(|webhook| webhook.receiver).collect();
     receivers.dedup();
     if receivers.is_empty() {
         return Vec::new();
     }
     let mut event = QueuedEvent::new(at, summary, notice);
-    Arc::make_mut(&mut event).room = RoomName(format!("{}/{}", room.name, viewer.sid));
+    Arc::make_mut(&mut event).room =
+        RoomName::from_key(format!("{}/{}", room.name.key(), viewer.sid));
     let pairs = receivers.into_iter();
-    pairs.map(|to| (to.clone(), Arc::clone(&event))).collect()
+    pairs.map(|to| (to, Arc::clone(&event))).collect()
 }
 
 /// Whether a process has ended, or its node is declared lost.

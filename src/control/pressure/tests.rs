@@ -206,7 +206,7 @@ impl Thread {
     /// Runs `updates` at a pressure, with these datagrams of each room and of no room. Returns the paused rooms.
     fn run(&mut self, updates: u32, percent: u32, rooms: &[u32], foreign: u32) -> Vec<usize> {
         let names: Vec<_> = (0..rooms.len())
-            .map(|index| RoomName(index.to_string()))
+            .map(|index| RoomName::from(index.to_string()))
             .collect();
         let traffic = rooms.iter().map(|&datagrams| Traffic {
             datagrams,

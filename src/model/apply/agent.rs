@@ -13,7 +13,7 @@ use crate::command::{Command, Rejection, Reply};
 use crate::deadline::Due;
 use crate::encoding::digest;
 use crate::event::{Event, RoomEvent};
-use crate::id::{DispatchId, JobId, Region, RoomName, UnixMillis, Version, WorkerId};
+use crate::id::{DispatchId, JobId, ProjectId, Region, RoomName, UnixMillis, Version, WorkerId};
 use crate::limit;
 use crate::map::{Map, changes};
 use crate::operation::Recorded;
@@ -45,6 +45,15 @@ impl State {
                         .values()
                         .filter(|one| self.nodes.contains_key(&one.node));
                     limit::check("workers", own.count() + 1, limit::WORKERS_MAX)?;
+                }
+                // One customer must not take the places of all.
+                if let Some(project) = &pool.project {
+                    let own: usize = self
+                        .agents
+                        .pools_in(project)
+                        .map(|(_, all)| all.len())
+                        .sum();
+                    limit::check("workers of a project", own + 1, limit::WORKERS_MAX / 2)?;
                 }
                 if !self.is_connected(worker) {
                     return Err(Rejection::NodeNotFound);
@@ -363,12 +372,13 @@ impl State {
         new: Option<Arc<Worker>>,
     ) -> bool {
         // The first unnamed worker also serves the participants of existing rooms.
-        if new
-            .as_ref()
-            .is_some_and(|new| new.pool.agent_name.is_empty() && new.pool.kind != JobKind::Room)
-            && !self.has_unnamed_workers(context.at)
+        if let Some(pool) = new.as_ref().map(|new| &new.pool)
+            && pool.agent_name.is_empty()
+            && pool.kind != JobKind::Room
+            && let project = pool.project.clone().unwrap_or_default()
+            && !self.has_unnamed_workers(context.at, &project)
         {
-            for room in self.rooms.clone().values() {
+            for room in Vec::from_iter(self.rooms_in(&project).cloned()) {
                 if room.services.dispatches.is_empty()
                     && self.home_region(&room.name) == self.regions.own_name()
                 {
@@ -398,12 +408,10 @@ impl State {
                 .extend(jobs.map(|(room, ..)| room.clone()));
         }
         let old = agents.set_worker(id, new.as_ref());
-        if old
-            .as_ref()
-            .xor(new.as_ref())
-            .is_some_and(|one| one.pool.agent_name.is_empty())
+        if let Some(one) = old.as_ref().xor(new.as_ref())
+            && one.pool.agent_name.is_empty()
         {
-            agents.unnamed_seen_at = Some(context.at);
+            agents.see_unnamed(&one.pool, context.at);
         }
         old != new
     }
@@ -489,7 +497,7 @@ impl State {
             }
         }
         for room in created {
-            if self.dispatches_automatically(context.at, command) {
+            if self.dispatches_automatically(context.at, &room, command) {
                 self.add_unnamed_dispatch(context, &room);
             }
         }
@@ -512,25 +520,23 @@ impl State {
         self.add_dispatch(context, room, &id_of(room, &request, 0), &request);
     }
 
-    fn dispatches_automatically(&self, at: UnixMillis, command: &Command) -> bool {
+    fn dispatches_automatically(&self, at: UnixMillis, room: &RoomName, command: &Command) -> bool {
         let setup = match command {
             Command::Join(join) => join.setup.as_deref(),
             Command::PutRoom { setup, .. } => setup.as_deref(),
             Command::Region(_) => return false,
             _ => None,
         };
-        setup.is_none_or(|setup| setup.agents.is_empty()) && self.has_unnamed_workers(at)
+        setup.is_none_or(|setup| setup.agents.is_empty())
+            && self.has_unnamed_workers(at, &room.project())
     }
 
     /// Returns whether a worker without an agent name is connected, or was connected recently.
-    fn has_unnamed_workers(&self, at: UnixMillis) -> bool {
-        self.agents.unnamed_seen_at.is_some_and(|seen| {
+    fn has_unnamed_workers(&self, at: UnixMillis, project: &ProjectId) -> bool {
+        self.agents.unnamed_seen(project).is_some_and(|seen| {
+            let first = self.agents.pools_in(project).next();
             at < seen.after(AUTO_DISPATCH_GRACE_MS)
-                || self
-                    .agents
-                    .pools
-                    .get_min()
-                    .is_some_and(|(pool, _)| pool.agent_name.is_empty())
+                || first.is_some_and(|(pool, _)| pool.agent_name.is_empty())
         })
     }
 

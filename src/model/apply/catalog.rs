@@ -9,12 +9,17 @@ use crate::catalog::{CatalogCommand, Entry, EntryKey, EntryKind, Value};
 use crate::command::{Rejection, Reply};
 use crate::deadline::Due;
 use crate::encoding::adapter;
-use crate::id::Version;
+use crate::id::{ProjectId, Version};
 use crate::limit;
 use crate::map::Map;
 
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
-pub(super) struct Catalog(#[cbor(n(0), with = "adapter")] Map<EntryKey, Arc<Entry>>);
+pub(super) struct Catalog(
+    #[cbor(n(0), with = "adapter")] Map<EntryKey, Arc<Entry>>,
+    /// Derived index of the entries by project, without tombstones.
+    #[cbor(skip)]
+    Map<(ProjectId, EntryKey), Arc<Entry>>,
+);
 
 impl State {
     /// Returns all catalog entries, including tombstones.
@@ -36,6 +41,35 @@ impl State {
             .flat_map(move |all| all.0.range(kind.key("".into())..))
             .take_while(move |(key, _)| key.kind == kind)
             .filter_map(|(_, entry)| entry.live())
+    }
+
+    /// Returns one project's entries of one kind in the order of their ids, without deleted ones.
+    pub fn entries_in(
+        &self,
+        project: &ProjectId,
+        kind: EntryKind,
+    ) -> impl Iterator<Item = &Arc<Entry>> {
+        self.entries_from(project, kind)
+            .take_while(move |(key, _)| key.kind == kind)
+            .map(|(_, entry)| entry)
+    }
+
+    /// Like [`Self::entries_in`], for their values.
+    pub fn values_in(&self, project: &ProjectId, kind: EntryKind) -> impl Iterator<Item = &Value> {
+        self.entries_in(project, kind).map(|entry| &entry.value)
+    }
+
+    /// Returns one project's entries of the kind `first`, and of all later kinds.
+    pub(super) fn entries_from(
+        &self,
+        project: &ProjectId,
+        first: EntryKind,
+    ) -> impl Iterator<Item = (&EntryKey, &Arc<Entry>)> {
+        self.catalog
+            .iter()
+            .flat_map(move |all| all.1.range((project.clone(), first.key("".into()))..))
+            .take_while(move |((owner, _), _)| owner == project)
+            .map(|((_, key), entry)| (key, entry))
     }
 
     /// Replaces the catalog without any event, and returns the previous entries. A backup in format 5
@@ -75,6 +109,7 @@ impl State {
                     self.catalog().len() + 1,
                     limit::CATALOG_ENTRIES_MAX,
                 )?;
+                self.check_new_entry(value)?;
                 value.clone()
             }
             CatalogCommand::Replace(value, expected) => {
@@ -110,10 +145,21 @@ impl State {
         if !is_newer {
             return false;
         }
+        // Another region may have written the entry before it knew of the project's deletion.
+        let entry = &match self.deletion_of(&entry.value.project()) {
+            Some(at) if !entry.is_deleted => Arc::new(entry.deleted_at(at)),
+            _ => Arc::clone(entry),
+        };
         let before = self.store_entry(Arc::clone(entry));
+        if before.as_ref() == Some(entry) {
+            return false;
+        }
         // A kind whose changes affect rooms has its hook here.
-        if let Some(Value::Ingress(before)) = before.as_ref().map(|one| &one.value) {
-            self.handle_ingress_change(context, before, entry);
+        match (before.as_ref().map(|one| &one.value), &entry.value) {
+            (Some(Value::Ingress(before)), _) => self.handle_ingress_change(context, before, entry),
+            (Some(Value::Webhook(before)), _) => self.handle_webhook_change(before),
+            (_, Value::Project(project)) => self.handle_project_change(context, &project.id),
+            _ => {}
         }
         true
     }
@@ -121,29 +167,39 @@ impl State {
     /// Returns the entry that `entry` replaces.
     pub(super) fn store_entry(&mut self, entry: Arc<Entry>) -> Option<Arc<Entry>> {
         let key = entry.value.key();
-        let after = entry.expires_at();
         let replaced = self
             .catalog
             .get_or_insert_default()
             .0
-            .insert(key.clone(), entry);
-        let before = replaced.as_deref().and_then(Entry::expires_at);
-        self.deadlines.change(Due::Entry(key), before, after);
+            .insert(key.clone(), Arc::clone(&entry));
+        self.index_entry(key, replaced.as_deref(), Some(&entry));
         replaced
     }
 
     /// Drops an entry without leaving a tombstone.
     pub(super) fn end_entry(&mut self, key: &EntryKey) {
         let removed = self.catalog.as_mut().and_then(|all| all.0.remove(key));
-        let before = removed.as_deref().and_then(Entry::expires_at);
-        self.deadlines.change(Due::Entry(key.clone()), before, None);
+        self.index_entry(key.clone(), removed.as_deref(), None);
     }
 
     pub(super) fn index_catalog(&mut self) {
         for (key, entry) in self.catalog() {
-            self.deadlines
-                .change(Due::Entry(key), None, entry.expires_at());
+            self.index_entry(key, None, Some(&entry));
         }
+    }
+
+    fn index_entry(&mut self, key: EntryKey, old: Option<&Entry>, new: Option<&Arc<Entry>>) {
+        if let Some(Catalog(_, by_project)) = &mut self.catalog {
+            if let Some(old) = old {
+                by_project.remove(&(old.value.project(), key.clone()));
+            }
+            if let Some(new) = new.filter(|new| !new.is_deleted) {
+                by_project.insert((new.value.project(), key.clone()), Arc::clone(new));
+            }
+        }
+        let before = old.and_then(Entry::expires_at);
+        let after = new.and_then(|new| new.expires_at());
+        self.deadlines.change(Due::Entry(key), before, after);
     }
 }
 

@@ -9,6 +9,7 @@ use crate::id::{Identity, RoomName, UnixMillis};
 use crate::limit::{FALLBACK_MS, FALLBACKS_MAX};
 use crate::map::Map;
 use crate::media::CandidateProtocol;
+use crate::project::heaviest;
 
 /// Protocols and their expiry times. An expired entry stays until a new entry evicts it.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
@@ -31,7 +32,10 @@ impl State {
         recent.remove(&key);
         if fallback.is_some() {
             if recent.len() >= FALLBACKS_MAX {
-                let oldest = recent.iter().min_by_key(|(_, (_, until))| *until);
+                let heaviest = heaviest(recent.keys().map(|(room, _)| (room.project(), 1)));
+                let heaviest = heaviest.unwrap_or_default();
+                let own = recent.iter().filter(|((room, _), _)| room.is_in(&heaviest));
+                let oldest = own.min_by_key(|(_, (_, until))| *until);
                 if let Some(oldest) = oldest.map(|(key, _)| key.clone()) {
                     recent.remove(&oldest);
                 }

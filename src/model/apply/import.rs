@@ -314,10 +314,7 @@ impl State {
                     || known.permission_change < revocation.permission_change
             }
             None if self.revocations.len() < limit::REVOCATIONS_MAX => true,
-            None => self
-                .revocations
-                .values()
-                .any(|known| known.until < revocation.until),
+            None => self.outranks_least_revocation(key, revocation),
         };
         if !is_change || revocation.until <= context.at {
             return false;
@@ -365,18 +362,25 @@ impl State {
     }
 
     fn close_deleted(&mut self, context: &mut Context<'_>, hash: RoomHash, before: UnixMillis) {
-        if let Some(room) = self
-            .search_room(hash)
-            .filter(|room| room.created_at < before)
-        {
-            let tombstone = Tombstone {
-                created_at: room.created_at,
-                rejoins: 0,
-                reason: LeaveReason::RoomDeleted,
-                until: context.at.after(limit::TOMBSTONE_MS),
-            };
-            self.import_tombstone(context, &Subject::Room(room.name.clone()), tombstone);
+        let room = self.search_room(hash);
+        if let Some(room) = room.filter(|room| room.created_at < before).cloned() {
+            self.delete_copy(context, &room);
         }
+    }
+
+    /// Closes a room for a reason that each region learns by itself. No import brings it back.
+    pub(super) fn delete_copy(&mut self, context: &mut Context<'_>, room: &Room) {
+        if self.regions.own.is_none() {
+            self.close_room(context, &room.name, LeaveReason::RoomDeleted);
+            return;
+        }
+        let tombstone = Tombstone {
+            created_at: room.created_at,
+            rejoins: 0,
+            reason: LeaveReason::RoomDeleted,
+            until: context.at.after(limit::TOMBSTONE_MS),
+        };
+        self.import_tombstone(context, &Subject::Room(room.name.clone()), tombstone);
     }
 
     pub(super) fn remove_participant(

@@ -41,14 +41,18 @@ impl State {
 
     /// Refuses a join whose ingress has changed since its node checked the stream key.
     pub(super) fn check_ingress(&self, join: &Join) -> Result<(), Rejection> {
-        match id_of(join.kind, &join.attributes)
-            .and_then(|id| self.entry(&EntryKind::Ingress.key(id)))
-        {
+        match id_of(join.kind, &join.attributes).and_then(|id| self.ingress_entry(&join.room, id)) {
             Some(entry) if !admits(entry, &join.room, &join.identity) => Err(
                 Rejection::NotPermitted("the ingress has changed".to_owned()),
             ),
             _ => Ok(()),
         }
+    }
+
+    /// Looks up an ingress that a participant of `room` names. A token can name one of another project.
+    fn ingress_entry(&self, room: &RoomName, id: EntryId) -> Option<&Arc<Entry>> {
+        let entry = self.entry(&EntryKind::Ingress.key(id))?;
+        room.is_in(&entry.value.project()).then_some(entry)
     }
 
     /// Returns the value of [`Participant::ingress`] for a join.
@@ -58,7 +62,7 @@ impl State {
     }
 
     /// Returns the `ingress_started` or `ingress_ended` event that goes with a participant's event.
-    pub(super) fn ingress_notice(&self, notice: &Notice) -> Option<Notice> {
+    pub(super) fn ingress_notice(&self, room: &RoomName, notice: &Notice) -> Option<Notice> {
         let (publisher, end) = match notice {
             Notice::Joined(one) => (one, None),
             Notice::Left(one, reason) => (one, Some(*reason)),
@@ -68,7 +72,7 @@ impl State {
         if publisher.has_signalling() {
             return None;
         }
-        let known = self.entry(&EntryKind::Ingress.key(publisher.ingress.clone()?))?;
+        let known = self.ingress_entry(room, publisher.ingress.clone()?)?;
         let ingress = Box::new(Ingress {
             sealed: Sealed::default(),
             ..known.value.ingress()?.clone()

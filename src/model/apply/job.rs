@@ -79,7 +79,7 @@ impl<'a, 'events> Scheduler<'a, 'events> {
     pub(super) fn advance(mut self) -> Dispatch {
         let room = self.room;
         let request = Arc::clone(&self.dispatch.request);
-        for pool in self.state.agents.pools_for(&request) {
+        for pool in self.state.agents.pools_for(&room.name, &request) {
             if pool.kind == JobKind::Room {
                 if self.dispatch.replaced_at.is_none() {
                     self.add(pool, None);

@@ -27,6 +27,7 @@ impl State {
         join: &Join,
     ) -> Result<Reply, Rejection> {
         self.check_join(join)?;
+        self.check_project_join(join)?;
         match (self.rooms.get(&join.room), &join.create) {
             (Some(room), _) => {
                 let present = room.participants.get(&join.identity);

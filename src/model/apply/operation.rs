@@ -10,7 +10,7 @@ use crate::command::{Rejection, Reply};
 use crate::deadline::Due;
 use crate::encoding::{adapter, digest};
 use crate::event::{Event, RoomEvent};
-use crate::id::{EntryId, Region, RoomName, UnixMillis, Version};
+use crate::id::{EntryId, ProjectId, Region, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::map::{Map, changes};
 use crate::operation::{
@@ -26,6 +26,9 @@ pub(super) struct Operations {
     /// Derived index of the open egresses and streams.
     #[cbor(skip)]
     open: Map<EntryId, Arc<Operation>>,
+    /// Derived number of operations of each project that has any.
+    #[cbor(skip)]
+    counts: Map<ProjectId, usize>,
 }
 
 impl State {
@@ -60,13 +63,14 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let given = command.operation();
         limit::check_name("bytes of an id", given.id.as_str())?;
-        limit::check_name("bytes of a room's name", given.room.as_str())?;
+        limit::check_room(&given.room)?;
         limit::check(
             "bytes of a worker's report",
             given.info.len(),
             limit::METADATA_BYTES_MAX,
         )?;
         limit::check_webhooks(&given.webhooks)?;
+        self.check_project_operation(given)?;
         let known = self.operation(&given.id).cloned();
         let written_at = known.as_ref().map(|known| known.written_at);
         match (command, &known) {
@@ -133,20 +137,19 @@ impl State {
     }
 
     fn queue_operation(&mut self, at: UnixMillis, operation: &Arc<Operation>) {
-        let configured = self.outbox.configured.values().flat_map(|all| &**all);
-        let webhooks = configured.chain(&operation.webhooks);
+        let project = operation.room.project();
+        let webhooks = self.webhooks_for(&project, &operation.webhooks).into_iter();
         let receivers: BTreeSet<_> = webhooks
             .filter(|one| one.wants(operation.event()))
-            .map(|one| one.receiver.clone())
+            .map(|one| one.receiver)
             .collect();
         // The events of one name are posted in order, so operations without a room must not share one.
-        let name = if operation.room.0.is_empty() {
-            operation.id.as_str()
-        } else {
-            operation.room.as_str()
+        let name = match operation.room.name() {
+            "" => RoomName::new(&project, operation.id.as_str()),
+            _ => operation.room.clone(),
         };
         let room = RoomSummary {
-            name: name.into(),
+            name,
             sid: "".into(),
             details: None,
         };
@@ -182,9 +185,8 @@ impl State {
     }
 
     fn should_store(&self, operation: &Operation) -> bool {
-        self.regions
-            .own_name()
-            .is_some_and(|own| self.regions.stores(own, operation))
+        let own = self.regions.own_name();
+        own.is_some_and(|own| self.regions.stores(own, operation)) && !self.is_erased(operation)
     }
 
     /// Marks the operations that have changed since `before` for their regions and backup regions.
@@ -204,6 +206,9 @@ impl State {
     pub(super) fn store_operation(&mut self, operation: Arc<Operation>) {
         let id = operation.id.clone();
         self.end_operation(&id);
+        if self.is_erased(&operation) {
+            return;
+        }
         if self.operations().len() >= limit::OPERATIONS_MAX
             && let Some(oldest) = self.oldest_result()
         {
@@ -216,28 +221,27 @@ impl State {
             .insert(id, operation);
     }
 
+    /// Returns the oldest result of the project with the most operations.
     fn oldest_result(&self) -> Option<EntryId> {
+        let counts = &self.operations.as_ref()?.counts;
+        let (heaviest, _) = counts.iter().max_by_key(|(_, count)| **count)?;
+        let is_its_result =
+            |one: &Operation| one.kind != OperationKind::Request && one.room.is_in(heaviest);
         self.deadlines
             .due(UnixMillis(u64::MAX))
             .find_map(|due| match due {
-                Due::Operation(id) if self.operation(id)?.kind != OperationKind::Request => {
-                    Some(id.clone())
-                }
+                Due::Operation(id) if is_its_result(self.operation(id)?) => Some(id.clone()),
                 _ => None,
             })
     }
 
     pub(super) fn index_operation(&mut self, operation: &Arc<Operation>) {
         let id = operation.id.clone();
+        let table = self.operations.get_or_insert_default();
+        *table.counts.entry(operation.room.project()).or_default() += 1;
         match operation.expires_at() {
             Some(end) => self.deadlines.change(Due::Operation(id), None, Some(end)),
-            None => {
-                _ = self
-                    .operations
-                    .get_or_insert_default()
-                    .open
-                    .insert(id, Arc::clone(operation))
-            }
+            None => _ = table.open.insert(id, Arc::clone(operation)),
         }
     }
 
@@ -246,6 +250,10 @@ impl State {
             && let Some(removed) = table.all.remove(id)
         {
             table.open.remove(id);
+            let project = removed.room.project();
+            if let Some(count @ 2..) = table.counts.remove(&project) {
+                table.counts.insert(project, count - 1);
+            }
             self.deadlines
                 .change(Due::Operation(id.clone()), removed.expires_at(), None);
         }
@@ -348,7 +356,7 @@ impl State {
             return;
         };
         let stage = Stage::Pending(room.sid.clone(), automatic.recorded.clone());
-        let id = egress_id(&region, bits);
+        let id = egress_id(&region, bits).within(&room.name.project());
         if self.operation(&id).is_none() {
             let automatic = self.all_read(18).then(|| Box::new(automatic));
             let egress = Operation::new(id, OperationKind::Egress, region, room.name.clone());

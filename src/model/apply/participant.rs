@@ -66,7 +66,7 @@ impl State {
         identity: &Identity,
         leave: &Leave<'_>,
     ) -> Result<Reply, Rejection> {
-        limit::check_name("bytes of a room's name", room.as_str())?;
+        limit::check_room(room)?;
         limit::check_name("bytes of an identity", identity.as_str())?;
         let present = match leave.sid {
             Some(sid) => self.session(room, identity, sid),

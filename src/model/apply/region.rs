@@ -89,7 +89,7 @@ impl State {
             RegionCommand::Evict(region) => self.evict(context, region),
             // `update_holds` records the hold.
             RegionCommand::Hold { room, .. } => {
-                limit::check_name("bytes of a room's name", room.as_str())?;
+                limit::check_room(room)?;
                 limit::check("rooms", self.regions.holds.len() + 1, limit::ROOMS_MAX)?;
             }
             RegionCommand::ReserveSeat {
@@ -302,7 +302,7 @@ impl State {
         identity: &Identity,
         limit: u32,
     ) -> Result<(), Rejection> {
-        limit::check_name("bytes of a room's name", room.as_str())?;
+        limit::check_room(room)?;
         limit::check_name("bytes of an identity", identity.as_str())?;
         let present = self.rooms.get(room).map(|room| &room.participants);
         let is_seated = |identity: &Identity| {

@@ -6,6 +6,7 @@ use crate::holders::RevocationKey;
 use crate::id::{Identity, RoomName, UnixMillis};
 use crate::limit;
 use crate::permission::{Permission, PermissionChange, Revocation};
+use crate::project::heaviest;
 
 impl State {
     /// Whether a token for `room`, issued at `issued_at`, is revoked for one of `identities`.
@@ -101,13 +102,26 @@ impl State {
         }
     }
 
+    /// Whether a full table takes another region's revocation. Without this, two full tables would trade for ever.
+    pub(super) fn outranks_least_revocation(&self, key: RevocationKey, new: Revocation) -> bool {
+        let heaviest = self.heaviest_revoker();
+        let mut own = (self.revocations.iter()).filter(|(known, _)| known.project == key.project);
+        key.project != heaviest || own.any(|(_, known)| known.until < new.until)
+    }
+
+    fn heaviest_revoker(&self) -> Option<u64> {
+        heaviest(self.revocations.keys().map(|key| (key.project, 1))).flatten()
+    }
+
     /// Makes room in a full table. Changes of permissions are frequent, so they must not push a removal out.
     fn end_least_revocation(&mut self) {
+        let heaviest = self.heaviest_revoker();
         let rank = |one: &Revocation| {
             let removes = one.before > UnixMillis(0) || one.viewers_until.is_some();
             (removes || one.permission_change.is_none(), one.until)
         };
-        let least = self.revocations.iter().min_by_key(|(_, one)| rank(one));
+        let own = (self.revocations.iter()).filter(|(key, _)| key.project == heaviest);
+        let least = own.min_by_key(|(_, one)| rank(one));
         if let Some(key) = least.map(|(key, _)| *key) {
             self.end_revocation(key);
         }

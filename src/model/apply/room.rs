@@ -61,10 +61,11 @@ impl State {
         name: &RoomName,
         create: &CreateRoom,
     ) -> Result<(), Rejection> {
-        limit::check_name("bytes of a room's name", name.as_str())?;
+        limit::check_room(name)?;
         limit::check_name("bytes of a room's sid", create.sid.as_str())?;
         limit::check_metadata(&create.metadata)?;
         limit::check_attributes(&create.options.tags)?;
+        self.check_project_room(name)?;
         limit::check("rooms", self.rooms.len() + 1, limit::ROOMS_MAX)
     }
 

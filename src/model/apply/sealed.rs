@@ -48,7 +48,7 @@ impl State {
                     .filter(|entry| *entry.value.sealed() == change.old)
                 {
                     let mut entry = Entry::clone(entry);
-                    entry.value.sealed_mut().clone_from(&change.new);
+                    entry.value.set_sealed(change.new.clone());
                     // The smallest step lets a concurrent update in another region win.
                     entry.written_at = entry.written_at.after(1);
                     self.store_entry(Arc::new(entry));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::State;
-use crate::id::{NodeId, RoomName};
+use crate::id::{NodeId, ProjectId, RoomName};
 use crate::map::Map;
 use crate::room::Room;
 
@@ -17,7 +17,11 @@ pub(super) fn shares(room: &Room) -> Shares {
 
 /// What each node of any region serves. A node without clients has no entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Served(Map<NodeId, NodeRooms>);
+pub(super) struct Served(
+    Map<NodeId, NodeRooms>,
+    /// The number of participants of each project that has any.
+    Map<ProjectId, u32>,
+);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct NodeRooms {
@@ -31,6 +35,12 @@ impl Served {
         if old == new {
             return;
         }
+        let [before, after] = [old, new].map(|all| all.iter().map(|(_, count)| count).sum::<u32>());
+        let project = room.project();
+        match self.1.get(&project).unwrap_or(&0) + after - before {
+            0 => self.1.remove(&project),
+            count => self.1.insert(project, count),
+        };
         for (node, count) in old.iter().filter(|share| !new.contains(share)) {
             if let Some(served) = self.0.get_mut(node) {
                 served.names.remove(room);
@@ -72,6 +82,12 @@ impl State {
         self.rooms
             .get(name)
             .is_some_and(|room| room.nodes().next().is_some())
+    }
+
+    /// Counts a project's participants in the rooms that this region stores. Viewers do not count.
+    #[must_use]
+    pub fn participants_of(&self, project: &ProjectId) -> u32 {
+        self.served.1.get(project).copied().unwrap_or(0)
     }
 
     /// Counts the participants whose home is `node`. Viewers do not count.

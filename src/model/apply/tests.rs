@@ -6,6 +6,7 @@ mod formats;
 mod nodes;
 mod operations;
 mod owners;
+mod projects;
 mod property;
 mod revocations;
 mod routes;

@@ -10,7 +10,7 @@ use super::{Context, State, done};
 use crate::command::{Command, Rejection, Reply};
 use crate::event::{Event, RoomEvent};
 use crate::holders::RoomHash;
-use crate::id::{Identity, ParticipantSid, RoomName, UnixMillis, Version};
+use crate::id::{Identity, ParticipantSid, ProjectId, RoomName, UnixMillis, Version};
 use crate::limit;
 use crate::participant::{Participant, ParticipantState};
 use crate::region::RegionCommand;
@@ -66,7 +66,9 @@ impl State {
         let mut rooms = BTreeMap::new();
         let mut note = |state: &Self, room: Option<&Arc<Room>>| {
             let is_watched = |room: &&Arc<Room>| {
-                !state.outbox.configured.is_empty() || !room.services.webhooks.is_empty()
+                !state.outbox.configured.is_empty()
+                    || !room.services.webhooks.is_empty()
+                    || state.webhooks_in(&room.name.project()).next().is_some()
             };
             rooms.extend(
                 room.filter(is_watched)
@@ -92,7 +94,7 @@ impl State {
                 && let Some((_, notices)) = rooms.get_mut(room)
             {
                 let caused = self.notices(context, command, room, change);
-                let of_ingress = caused.iter().find_map(|one| self.ingress_notice(one));
+                let of_ingress = caused.iter().find_map(|one| self.ingress_notice(room, one));
                 notices.extend(caused.into_iter().chain(of_ingress));
             }
         }
@@ -140,6 +142,9 @@ impl State {
                 vec![Notice::RoomStarted]
             }
             RoomEvent::Closed(_) if matches!(command, Command::DeleteRoom { .. }) => {
+                vec![Notice::RoomDeleted]
+            }
+            RoomEvent::Closed(_) if !self.is_active(&room.project()) && posts_expiry() => {
                 vec![Notice::RoomDeleted]
             }
             RoomEvent::Closed(_) if *command == Command::Expire && posts_expiry() => {
@@ -194,15 +199,31 @@ impl State {
         }
     }
 
-    /// Returns the webhooks that get a room's events: those of all nodes, and the room's own.
+    /// Returns the webhooks that get a room's events: those of its project, and its own.
     #[must_use]
-    pub fn webhooks_of<'a>(&'a self, room: &'a Room) -> BTreeSet<&'a Webhook> {
-        let configured = self.outbox.configured.values().flat_map(|all| &**all);
-        configured.chain(&room.services.webhooks).collect()
+    pub fn webhooks_of(&self, room: &Room) -> BTreeSet<Webhook> {
+        self.webhooks_for(&room.name.project(), &room.services.webhooks)
+    }
+
+    /// Returns a project's webhooks, and `more`. Those in the nodes' configuration are the default project's.
+    pub(super) fn webhooks_for(
+        &self,
+        project: &ProjectId,
+        more: &BTreeSet<Webhook>,
+    ) -> BTreeSet<Webhook> {
+        if self.deletion_of(project).is_some() {
+            return BTreeSet::new();
+        }
+        let added = self.webhooks_in(project).map(|one| &one.webhook);
+        let mut all = BTreeSet::from_iter(added.chain(more));
+        if project.is_default() {
+            all.extend(self.outbox.configured.values().flat_map(|all| &**all));
+        }
+        all.into_iter().map(|one| one.within(project)).collect()
     }
 
     fn queue(&mut self, at: UnixMillis, room: &Room, notices: &[Notice]) {
-        let webhooks: Vec<_> = self.webhooks_of(room).into_iter().cloned().collect();
+        let webhooks = self.webhooks_of(room);
         let mut summary = room.summary(0);
         // The events are part of the state, so all replicas must count alike.
         if let Some(details) = &mut summary.details

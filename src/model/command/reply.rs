@@ -142,4 +142,12 @@ pub enum Rejection {
     )]
     #[cbor(n(18), tag(19))]
     StateFull(#[cbor(n(0), tag(19))] u64),
+    /// The project has reached this limit.
+    #[error("the project has reached its limit of {0}")]
+    #[cbor(n(19), tag(19))]
+    ProjectLimit(#[cbor(n(0), tag(19))] String),
+    /// Another catalog entry has this name.
+    #[error("another {0} has this name")]
+    #[cbor(n(20), tag(19))]
+    EntryExists(#[cbor(n(0), tag(19))] EntryKind),
 }

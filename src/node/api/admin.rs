@@ -6,8 +6,8 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use axum::Router;
@@ -36,6 +36,7 @@ use crate::shard::RelayHealth;
 use crate::stats::Stats as CallStats;
 use crate::takeover::history::History;
 
+mod access;
 mod activity;
 mod auth;
 mod change;
@@ -45,6 +46,7 @@ mod error;
 pub mod fixture;
 mod page;
 mod peers;
+mod projects;
 mod read;
 mod regions;
 mod relay_stats;
@@ -56,10 +58,13 @@ mod takeovers;
 #[cfg(test)]
 mod tests;
 mod token_file;
+mod tokens;
 mod viewers;
 mod web;
 mod webhooks;
 
+pub use access::PROJECT;
+pub use auth::NAMED_PREFIX;
 pub use error::Starting;
 pub use peers::routes_for_peers;
 pub use token_file::{Challenge, TokenFile};
@@ -79,7 +84,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/admin.b
 /// The route of all methods of the admin service.
 pub const METHODS_PATH: &str = "/flotilla.admin.v1.Admin/{method}";
 
-/// Maximum request size in bytes. The longest fields are room names and page tokens.
+/// Maximum request size in bytes. The longest field has the presets of a project.
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
 /// Timeout for unary RPCs. It exceeds the timeout of every Raft operation.
 const RPC_TIMEOUT: Duration = Duration::from_secs(90);
@@ -133,12 +138,23 @@ pub struct AdminContext {
     pub keyring: crate::keyring::Keyring,
     /// This node's API keys.
     pub keys: flotilla_signal::token::Keys,
+    /// The components that start after the admin port.
+    pub late: Arc<Late>,
     /// What keeps this node from being drained.
     pub drain: crate::control::drain::Progress,
     /// Counts the calls that the token check refuses.
     pub refused: crate::telemetry::Counters,
     /// Opens the settings of ingresses.
     pub cipher: flotilla_signal::seal::Cipher,
+}
+
+/// The components that a node sets when it has started them.
+#[derive(Default)]
+pub struct Late {
+    /// Posts the test event of a webhook.
+    pub poster: OnceLock<Weak<crate::api::webhooks::Poster>>,
+    /// Makes changes of the catalog outlast a single node's disk.
+    pub catalog: OnceLock<crate::bus::DurableCatalog>,
 }
 
 /// Authentication settings of the admin port.
@@ -251,13 +267,16 @@ pub async fn serve(
     let address = port.address()?;
     check_access(address, &access)?;
     let (stop, stopping) = watch::channel(false);
-    let auth = TokenInterceptor::new(&access, context.refused.clone());
+    let auth =
+        TokenInterceptor::new(&access, context.refused.clone()).with_named(context.group.clone());
     let (health, health_service) = tonic_health::server::health_reporter();
     let group = context.group.clone();
     // Set the health status before the first call arrives.
     set_health(&health, status(&group)).await;
     let remote = Remote::new(group.clone(), context.mesh.clone());
-    let admin = methods(context, stopping).layer(from_fn_with_state(remote, peers::forward));
+    let admin = methods(context, stopping)
+        .layer(from_fn_with_state(remote, peers::forward))
+        .layer(from_fn_with_state(group.clone(), access::authorize));
     let v1 = reflection().build_v1()?;
     let v1alpha = reflection().build_v1alpha()?;
     let incoming = port.into_incoming();

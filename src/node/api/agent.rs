@@ -164,8 +164,13 @@ impl WorkerTask {
             group,
             ..
         } = &*self.shared;
-        let session = WorkerSession::register(id.clone(), claims, sessions.config.clone(), first)
-            .map_err(anyhow::Error::msg)?;
+        let session = WorkerSession::register(
+            id.clone(),
+            claims,
+            sessions.config.shared_for(&claims.project),
+            first,
+        )
+        .map_err(anyhow::Error::msg)?;
         let boot = group
             .state()
             .nodes

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use flotilla_model::holders::RoomHash;
-use flotilla_model::id::{NodeId, RoomName, UnixMillis};
+use flotilla_model::id::{NodeId, ProjectId, RoomName, UnixMillis};
 use flotilla_model::room::Room;
 use flotilla_signal::token::{self, Claims, VideoGrant};
 use serde::Deserialize;
@@ -87,7 +87,7 @@ async fn session(State(shared): State<Arc<Shared>>, Query(query): Query<SessionQ
     if query.room.is_empty() || query.identity.is_empty() {
         return text(400, "room and identity are needed");
     }
-    let Some((key, secret)) = shared.sessions.config.keys.first() else {
+    let Some((key, secret)) = shared.sessions.config.keys.signer(&ProjectId::DEFAULT, "") else {
         return text(503, "this node has no API key");
     };
     let now = wall_clock_ms() / 1000;
@@ -129,7 +129,10 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
         .nodes
         .keys()
         .for_each(|node| shared.mesh.use_link(*node));
-    if let Some(room) = query.room.as_deref().map(RoomName::from)
+    if let Some(room) = query
+        .room
+        .as_deref()
+        .map(|name| RoomName::new(&ProjectId::DEFAULT, name))
         && !state.regions.other_holders(RoomHash::of(&room)).is_empty()
     {
         let remote = shared.sessions.remote.clone();
@@ -170,7 +173,7 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
     // Sort, so that every node gives the page the same row order.
     nodes.sort_by_key(|node| node["id"].as_u64());
     let takeovers = query.room.as_deref().map_or_else(Vec::new, |room| {
-        let name = RoomName(room.to_owned());
+        let name = RoomName::new(&ProjectId::DEFAULT, room);
         let present = state.rooms.get(&name);
         let recent = shared.takeovers.list(None).into_iter().rev();
         let of_room = recent.filter(|takeover| takeover.room == name);
@@ -182,7 +185,12 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
     });
     let room = query
         .room
-        .and_then(|name| state.rooms.get(&RoomName(name)).cloned())
+        .and_then(|name| {
+            state
+                .rooms
+                .get(&RoomName::new(&ProjectId::DEFAULT, &name))
+                .cloned()
+        })
         .map(|room| {
             let participants: Vec<Value> = room
                 .participants
@@ -207,7 +215,7 @@ async fn cluster(State(shared): State<Arc<Shared>>, Query(query): Query<ClusterQ
                 })
                 .collect();
             json!({
-                "name": room.name.0,
+                "name": room.name.name(),
                 "version": room.version.0,
                 "participants": participants,
                 "routes": routes,

@@ -81,7 +81,23 @@ async fn admit(
     request: &mut Parts,
     config: &mut SocketConfig,
 ) -> Result<Admission, HttpError> {
-    let mut connect = parse(shared, request)?;
+    let connect = parse(shared, request)?;
+    let project = connect.claims.project.clone();
+    let admission = admit_verified(shared, connect, request, config).await;
+    admission.inspect_err(|refusal| {
+        shared
+            .metrics
+            .projects
+            .count_refusal(&project, "join", refusal.status)
+    })
+}
+
+async fn admit_verified(
+    shared: &Shared,
+    mut connect: Connect,
+    request: &mut Parts,
+    config: &mut SocketConfig,
+) -> Result<Admission, HttpError> {
     if let Some(forwarded) = request.extensions.get::<Forwarded>() {
         connect.parameters.forwarder =
             Some(forwarded.node(&request.headers)).filter(|node| *node != shared.node);
@@ -197,12 +213,12 @@ pub(super) fn check(shared: &Shared, connect: &Connect) -> Result<(), HttpError>
 }
 
 pub(super) fn may_create(shared: &Shared, connect: &Connect) -> bool {
-    shared.sessions.config.auto_create || connect.claims.may_create_rooms()
+    let config = &shared.sessions.config;
+    connect.claims.may_create_rooms() || config.for_project(&connect.claims.project).auto_create
 }
 
 pub(super) fn room_of(connect: &Connect) -> RoomName {
-    let video = connect.claims.video.as_ref();
-    RoomName(video.map(|video| video.room.clone()).unwrap_or_default())
+    connect.claims.room_name()
 }
 
 fn open(

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use flotilla_control::regions::removal;
 use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::{Identity, NodeId, RequestId, RoomName};
+use flotilla_model::id::{Identity, NodeId, ProjectId, RequestId, RoomName};
 use flotilla_model::room::Room;
 use flotilla_rooms::receipt::Receipt;
 use flotilla_signal::api::rpc::{Rpc, RpcFailure};
@@ -36,6 +36,7 @@ use super::forwarder::Forwarded;
 use super::holders::Route;
 use super::{Shared, bearer, header_text};
 use crate::audience::service::ViewerList;
+use crate::bus::Runner;
 use crate::executor::Durability;
 use crate::mesh::Unreachable;
 use crate::proposal::new_request;
@@ -128,6 +129,19 @@ async fn answer(
         }
     };
     super::serve::mark_authenticated(head);
+    let response = answer_verified(shared, (method, format, &claims), head, body).await;
+    response.inspect_err(|error| {
+        (shared.metrics.projects).count_refusal(&claims.project, "api", error.status())
+    })
+}
+
+async fn answer_verified(
+    shared: &Arc<Shared>,
+    (method, format, claims): (Method, Format, &Claims),
+    head: &mut Parts,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let headers = &head.headers;
     let (body, _memory) = shared.bodies.read(body).await.map_err(|error| {
         let code = match error {
             BodyError::NoMemory => Code::Unavailable,
@@ -138,13 +152,13 @@ async fn answer(
     let body = Bytes::from(body);
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
-    let request_id = request_id(headers, &claims, method.name);
+    let request_id = request_id(headers, claims, method.name);
     let request = ApiRequest {
         public_url: &public_url(shared, headers),
         format,
         body: &body,
-        claims: &claims,
-        config: &shared.sessions.config,
+        claims,
+        config: &shared.sessions.config.for_project(&claims.project),
         request_id,
         now: shared.group.time(),
         viewers: &shared
@@ -189,12 +203,13 @@ async fn run(
 ) -> Result<Body, ApiError> {
     let headers = &head.headers;
     let scope = call.scope();
+    let project = &request.claims.project;
     let id = request.request_id.unwrap_or_else(new_request);
     let response = match call {
         Call::Propose { command, answer } => {
             #[cfg(feature = "planted-bugs")]
             let command = without_revocation(command);
-            let result = execute(shared, headers, id, command).await?;
+            let result = execute(shared, (headers, project), id, command).await?;
             let body = answer.finish(result.as_ref())?;
             let visible = timeout(
                 MOVE_TIMEOUT,
@@ -219,13 +234,18 @@ async fn run(
                 _ => shared.sessions.remote.read().await.map_err(unavailable)?,
             };
             // A caller that gives up must not interrupt the steps between a worker's answer and its record.
-            let own = tokio::spawn(run_steps(shared.clone(), headers.clone(), id, first))
-                .await
-                .map_err(unavailable)??;
+            let own = tokio::spawn(run_steps(
+                shared.clone(),
+                (headers.clone(), project.clone()),
+                id,
+                first,
+            ))
+            .await
+            .map_err(unavailable)??;
             match scope {
                 Scope::Ingresses => {
                     shared
-                        .complete_ingresses(own, request.format, head, body)
+                        .complete_ingresses(own, (project, request.format), head, body)
                         .await?
                 }
                 Scope::Egresses => {
@@ -252,12 +272,12 @@ async fn run(
 
 async fn run_steps(
     shared: Arc<Shared>,
-    headers: HeaderMap,
+    (headers, project): (HeaderMap, ProjectId),
     id: RequestId,
     first: Next<(), Vec<u8>>,
 ) -> Result<Vec<u8>, ApiError> {
     let shared = &*shared;
-    let headers = &headers;
+    let caller = (&headers, &project);
     let mut proposals = 0;
     let propose = |command: Command| {
         // The lowest bits of an id number the attempts of one command.
@@ -280,13 +300,16 @@ async fn run_steps(
                     .execute(new_request(), command, Durability::OneRegion)
                     .await
                     .map_err(CommitError::from),
-                _ => execute(shared, headers, request, command).await?,
+                _ => execute(shared, caller, request, command).await?,
             };
             Ok(result.map(drop))
         }
     };
-    shared
-        .runner
+    let runner = Runner {
+        config: shared.runner.config.shared_for(&project),
+        ..shared.runner.clone()
+    };
+    runner
         .run(|context| first.resume(context, ()), propose)
         .await
 }
@@ -433,11 +456,11 @@ pub(super) fn unavailable(error: impl ToString) -> ApiError {
 /// Executes a command. The outer error refuses the request, and the inner one is the command's.
 async fn execute(
     shared: &Shared,
-    headers: &HeaderMap,
+    (headers, project): (&HeaderMap, &ProjectId),
     request: RequestId,
     command: Command,
 ) -> Result<Result<Reply, CommitError>, ApiError> {
-    check_rate(shared, &command)?;
+    check_rate(shared, project, &command)?;
     let durability = durability(shared, headers)?;
     let executor = &shared.sessions.executor;
     if let Command::Catalog(change) = &command {
@@ -513,11 +536,11 @@ async fn await_delivery(shared: &Shared, node: NodeId, is_stored: oneshot::Recei
     timeout(DELIVERY_TIMEOUT, ended).await.is_ok()
 }
 
-fn check_rate(shared: &Shared, command: &Command) -> Result<(), ApiError> {
+fn check_rate(shared: &Shared, project: &ProjectId, command: &Command) -> Result<(), ApiError> {
     let text = "too many changes by the server API on this node; try again later";
     shared
         .sessions
-        .may_write(command)
+        .may_write(project, command)
         .then_some(())
         .ok_or_else(|| ApiError::new(Code::ResourceExhausted, text))
 }

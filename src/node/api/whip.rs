@@ -257,9 +257,8 @@ impl Target {
     fn of(caller: &Caller, resource: &str) -> Self {
         let resource = resource.split('.').next().unwrap_or_default();
         let (sid, node) = resource.split_once('-').unwrap_or((resource, ""));
-        let video = caller.claims.video.as_ref();
         Self {
-            room: video.map_or("", |video| &video.room).into(),
+            room: caller.claims.room_name(),
             identity: caller.claims.identity().into(),
             sid: format!("{sid:.64}").into(),
             node: node.parse().ok().map(NodeId),

@@ -63,7 +63,7 @@ impl Audience {
     /// Fails at once if a node does not start its list.
     pub async fn list(&self, room: &Room) -> Result<ViewerList, Unreachable> {
         let request = ListViewersRequest {
-            room: room.name.0.clone(),
+            room: room.name.key().to_owned(),
             ..ListViewersRequest::default()
         };
         let nodes = room.audience_nodes().iter();
@@ -84,7 +84,7 @@ impl Audience {
     ) -> Result<Vec<ParticipantInfo>, Unreachable> {
         let wanted = identities.len() + sids.len();
         let request = ListViewersRequest {
-            room: room.name.0.clone(),
+            room: room.name.key().to_owned(),
             identities: identities.iter().map(ToString::to_string).collect(),
             sids,
         };
@@ -142,7 +142,7 @@ impl Audience {
             .state()
             .node(self.node)
             .map(|own| own.region.clone());
-        let room = RoomName(request.room);
+        let room = RoomName::from_key(request.room);
         let convert = move |viewers: &[Arc<Participant>]| {
             let region = own.as_ref().map_or("", |own| own.as_str());
             viewers
@@ -234,7 +234,7 @@ impl Audience {
         issued_at: UnixMillis,
     ) -> Option<Released> {
         let request = ReleaseViewerRequest {
-            room: room.0.clone(),
+            room: room.key().to_owned(),
             sid: sid.0.clone(),
             issued_at: issued_at.0,
         };
@@ -299,7 +299,7 @@ impl Viewers for ViewerService {
         request: Request<ReleaseViewerRequest>,
     ) -> Result<Response<ReleaseViewerReply>, Status> {
         let request = request.into_inner();
-        let room = RoomName(request.room);
+        let room = RoomName::from_key(request.room);
         let sid = ParticipantSid(request.sid);
         let issued_at = UnixMillis(request.issued_at);
         let released = self

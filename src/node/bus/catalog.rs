@@ -341,7 +341,7 @@ impl RedisCopy {
 fn resealed(entry: &Entry, from: &Cipher, to: &Cipher) -> Entry {
     let mut entry = entry.clone();
     if let Some(sealed) = to.reseal_from(from, entry.value.sealed()) {
-        *entry.value.sealed_mut() = sealed;
+        entry.value.set_sealed(sealed);
     }
     entry
 }

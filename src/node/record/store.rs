@@ -208,6 +208,8 @@ impl Bucket {
         }
         let http = if is_default {
             &egress.node.own_http
+        } else if egress.node.runner.state().is_confined(&egress.id.project()) {
+            &egress.node.confined_http
         } else {
             &egress.node.http
         }

@@ -169,6 +169,7 @@ pub(super) fn serve_admin(
         cipher: member.cipher.clone(),
         keyring: member.keyring.clone(),
         keys: start.keys.clone(),
+        late: start.late.clone(),
         drain: member.drain.clone(),
         refused: start.metrics.services.admin_refused.clone(),
         backup_source: crate::backup::Source {

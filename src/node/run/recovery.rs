@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use flotilla_config::Config;
-use flotilla_model::catalog::Entry;
+use flotilla_model::catalog::Value;
 use flotilla_model::command::LoggedCommand;
 use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_raft::{Channels, GroupConfig, Image, PendingRecovery, StartError};
@@ -40,8 +40,10 @@ pub struct Recovered {
     pub set_aside: Option<PathBuf>,
     /// Whether the backup's DTLS certificate was sealed with an unknown secret.
     pub lacks_certificate: bool,
-    /// The catalog entries of the new log, whose secrets are valid.
-    pub catalog: Vec<Arc<Entry>>,
+    /// Names the API keys and admin tokens of the new log, which are valid.
+    pub credentials: Vec<String>,
+    /// Names its other catalog entries, whose secrets are valid too.
+    pub records: Vec<String>,
     /// Whether the backup's catalog was sealed with an unknown secret, and is lost.
     pub lacks_catalog: bool,
 }
@@ -107,17 +109,32 @@ impl<'a> Offline<'a> {
             former: image.origin,
             at: UnixMillis(wall_clock_ms()),
         };
-        let catalog = image.state.catalog();
+        let mut credentials = Vec::new();
+        let mut records = Vec::new();
+        for value in image.state.catalog().values().filter_map(|one| one.live()) {
+            let key = value.key();
+            let name = value.name();
+            match value {
+                Value::AdminToken(token) if token.project.is_none() => {
+                    credentials.push(format!("{} {name:?} of all projects", key.kind));
+                }
+                Value::AdminToken(_) | Value::ApiKey(_) => {
+                    credentials.push(format!(
+                        "{} {name:?} of project {}",
+                        key.kind,
+                        value.project()
+                    ));
+                }
+                _ => records.push(format!("{} {} {name:?}", key.kind, key.id)),
+            }
+        }
         Ok(Recovered {
             rooms: image.state.rooms.len(),
             age: Duration::from_millis(wall_clock_ms().saturating_sub(at_ms)),
             unreachable_voters,
             set_aside: self.data.activate_staged_raft(&pending)?,
-            catalog: catalog
-                .values()
-                .filter(|one| !one.is_deleted)
-                .cloned()
-                .collect(),
+            credentials,
+            records,
             lacks_catalog: false,
             lacks_certificate: false,
         })

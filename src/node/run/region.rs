@@ -31,7 +31,7 @@ use crate::control::fence::{Fence, FenceConfig};
 use crate::control::regions::RegionLeader;
 use crate::control::{Follower, detector, detours, drain, orphans, pressure, rebalance, register};
 use crate::mesh::enroll::check_peers;
-use crate::mesh::{FORMATS, Mesh, REMOTE_FAILURE_TIMEOUT};
+use crate::mesh::{FORMATS, REMOTE_FAILURE_TIMEOUT};
 use crate::proposal::new_request;
 use crate::regions::Remote;
 use crate::session::Sessions;
@@ -93,7 +93,7 @@ impl Region {
         tasks.spawn(follower.run());
         tasks.spawn(observe(
             group.clone(),
-            member.mesh.clone(),
+            member.hub.clone(),
             shards.clone(),
             metrics.clone(),
         ));
@@ -201,6 +201,7 @@ impl Region {
         let config = start.config.services.webhooks.clone();
         let poster =
             webhooks::Poster::new(self.sessions.clone(), &config, &start.addresses.candidates);
+        start.late.poster.get_or_init(|| Arc::downgrade(&poster));
         if !webhooks::configure(id, &group, &config.all).await {
             tracing::warn!("cannot configure webhooks; retrying");
         }
@@ -359,12 +360,14 @@ async fn infallible(part: impl Future<Output = ()>) -> anyhow::Result<()> {
 
 async fn observe(
     group: Group,
-    mesh: Mesh,
+    hub: crate::hub::Hub,
     shards: Arc<Shards>,
     metrics: Arc<Metrics>,
 ) -> anyhow::Result<()> {
     let mut interval = tokio::time::interval(OBSERVE_INTERVAL);
-    let mut observed = Arc::default();
+    let mut observed: Arc<flotilla_model::State> = Arc::default();
+    let mesh = hub.mesh();
+    let own = mesh.own_id();
     loop {
         interval.tick().await;
         let status = group.status();
@@ -386,6 +389,17 @@ async fn observe(
         let before = std::mem::replace(&mut observed, group.state());
         metrics.observe_regions(&observed);
         metrics.services.observe(group.time(), &before, &observed);
+        metrics.projects.observe(observed.rooms_at(own).map(|room| {
+            let viewers = room.audience_nodes().contains(&own).then(|| {
+                hub.with_rooms(|rooms, _| rooms.viewers_by_node(&room.name))
+                    .remove(&own)
+            });
+            let logged = room.homes.get(&own).copied();
+            (
+                room.name.project(),
+                viewers.flatten().into_iter().flatten().chain(logged).sum(),
+            )
+        }));
         let mut paths = BTreeMap::from(PathKind::NAMES.map(|name| (name, 0)));
         let mut links = Vec::new();
         let loads = shards

@@ -90,8 +90,7 @@ impl Sessions {
         let state = self.group.state();
         let (room, participant) = participant_of(&state, connect)?;
         let reconnect = connect.parameters.reconnect.as_ref()?;
-        may_adopt(&connect.claims, reconnect, room.as_str(), participant)
-            .then(|| participant.clone())
+        may_adopt(&connect.claims, reconnect, room, participant).then(|| participant.clone())
     }
 
     /// Takes over a session from another node. Returns its inbox, or `None` if the participant
@@ -102,7 +101,7 @@ impl Sessions {
         participant: Arc<Participant>,
     ) -> Option<Inbox> {
         let (inbox, receiver) = Inbox::new();
-        let room = RoomName(connect.claims.video.as_ref()?.room.clone());
+        let room = connect.claims.room_name();
         let sid = participant.sid.clone();
         if !self
             .hub
@@ -151,8 +150,11 @@ impl Sessions {
         {
             return;
         }
-        let mut claims = Claims::default();
-        claims.video.get_or_insert_default().room = room.to_string();
+        let mut claims = Claims {
+            project: room.project(),
+            ..Claims::default()
+        };
+        claims.video.get_or_insert_default().room = room.name().to_owned();
         let connect = Connect {
             claims,
             parameters: JoinParameters::default(),
@@ -183,7 +185,7 @@ impl Sessions {
     /// `None` if the token is not that of a present viewer.
     pub async fn resume_viewer(self: &Arc<Self>, connect: &Connect) -> Option<Inbox> {
         let claim = connect.claims.viewer.as_ref()?;
-        let name = RoomName(connect.claims.video.as_ref()?.room.clone());
+        let name = connect.claims.room_name();
         let age_max = self.config.refresh_interval + RESUME_WINDOW;
         let mut viewer = self
             .audience
@@ -215,7 +217,7 @@ impl Sessions {
     fn adopting(&self, connect: Connect, participant: Arc<Participant>) -> Adopting {
         let Connect { claims, parameters } = connect;
         Adopting {
-            config: self.config.clone(),
+            config: self.config.shared_for(&claims.project),
             resuming: Resuming { claims, parameters },
             participant,
             seed: rand::random(),
@@ -229,9 +231,7 @@ fn participant_of<'a>(
     state: &'a State,
     connect: &Connect,
 ) -> Option<(&'a RoomName, &'a Arc<Participant>)> {
-    let room = state
-        .rooms
-        .get(&RoomName(connect.claims.video.as_ref()?.room.clone()))?;
+    let room = state.rooms.get(&connect.claims.room_name())?;
     let identity = Identity(connect.claims.identity().to_owned());
     Some((&room.name, room.participants.get(&identity)?))
 }

@@ -199,7 +199,7 @@ impl CheckpointSender {
         successors.sort_unstable();
         successors.dedup();
         checkpoint.ack = (!successors.is_empty()).then(|| proto::CheckpointAck {
-            room: session.room.0.clone(),
+            room: session.room.key().to_owned(),
             identity: session.identity.0.clone(),
             sid: sid.0.clone(),
             epoch: checkpoint.epoch,
@@ -223,7 +223,7 @@ impl CheckpointSender {
     /// node.
     fn store(&self, session: &SessionRef, parts: proto::Checkpoint) -> proto::Checkpoint {
         let checkpoint = proto::Checkpoint {
-            room: session.room.0.clone(),
+            room: session.room.key().to_owned(),
             sid: session.sid.0.clone(),
             epoch: session.epoch.0,
             is_spread: session.is_spread,
@@ -349,7 +349,7 @@ impl Takeover {
 
 /// Returns false if the participant has left or moved since the checkpoint's epoch.
 fn is_from_current_home(state: &State, ack: &proto::CheckpointAck) -> bool {
-    let room = state.rooms.get(&RoomName(ack.room.clone()));
+    let room = state.rooms.get(&RoomName::from_key(ack.room.clone()));
     room.and_then(|room| room.participants.get(&Identity(ack.identity.clone())))
         .is_some_and(|one| one.sid.0 == ack.sid && one.epoch.0 <= ack.epoch)
 }

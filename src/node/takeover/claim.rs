@@ -238,7 +238,7 @@ impl Takeover {
         timeout: Duration,
     ) -> (NodeId, Option<ClaimReply>) {
         let request = ClaimRequest {
-            room: session.room.0.clone(),
+            room: session.room.key().to_owned(),
             sid: session.sid.0.clone(),
             epoch: session.epoch.0,
             new_home: self.node.0,
@@ -322,7 +322,7 @@ impl Claims for Takeover {
     }
 
     async fn claim(&self, request: ClaimRequest) -> ClaimReply {
-        let room = RoomName(request.room.clone());
+        let room = RoomName::from_key(request.room.clone());
         let sid = ParticipantSid(request.sid.clone());
         let new_home = NodeId(request.new_home);
         let epoch = Epoch(request.epoch);

@@ -71,7 +71,7 @@ impl Takeover {
         let sid = ParticipantSid(checkpoint.sid.clone());
         let spread = checkpoint.is_spread.then_some(&sid);
         let shard = shard_for(
-            &checkpoint.room.as_str().into(),
+            &RoomName::from_key(&checkpoint.room),
             spread,
             shards.handles().len(),
         );

@@ -128,7 +128,7 @@ impl Store {
         }
         let entry = entries.entry(sid).or_default();
         if entry.room.is_none() && !checkpoint.room.is_empty() {
-            entry.room = Some(checkpoint.room.as_str().into());
+            entry.room = Some(RoomName::from_key(&checkpoint.room));
         }
         let stored = &mut entry.checkpoint;
         stored.get_or_insert_default().merge(now, checkpoint)

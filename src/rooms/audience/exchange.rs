@@ -96,7 +96,7 @@ impl<I: Inbox> Rooms<I> {
             let mut arrivals = Vec::with_capacity(report.arrivals.len() * ARRIVAL_LEN);
             arrivals.extend(report.arrivals.iter().flat_map(write_arrival));
             let report = proto::AudienceReport {
-                room: name.0.clone(),
+                room: name.key().to_owned(),
                 viewers: report.viewers,
                 broadcasts: report.broadcasts[0],
                 lossy_broadcasts: report.broadcasts[1],
@@ -174,7 +174,7 @@ impl<I: Inbox> Rooms<I> {
             self.malformed += 1;
             return;
         }
-        let name = RoomName(report.room.clone());
+        let name = RoomName::from_key(report.room.clone());
         if self.state.rooms.contains_key(&name) {
             let super::Audience {
                 reports,

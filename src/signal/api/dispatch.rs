@@ -100,7 +100,7 @@ impl Selection {
             Step::propose(command, move |context| {
                 Ok(Step::Done(proto::AgentDispatch {
                     id: self.id.to_string(),
-                    room: self.room.to_string(),
+                    room: self.room.name().to_owned(),
                     ..self.find(context).pop().or(before).unwrap_or_default()
                 }))
             })
@@ -137,7 +137,7 @@ impl Selection {
             proto::AgentDispatch {
                 id: dispatch_id.to_string(),
                 agent_name: body.agent_name.clone(),
-                room: room.name.to_string(),
+                room: room.name.name().to_owned(),
                 metadata: body.metadata.clone(),
                 state: Some(proto::AgentDispatchState {
                     jobs: jobs.collect(),

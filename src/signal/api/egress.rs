@@ -22,7 +22,7 @@ use crate::convert::nanos;
 use crate::id_source::IdSource;
 use crate::json::{Described, describe};
 use crate::psrpc::{Address, rpc};
-use crate::token::WebhookConfig;
+use crate::token::{Claims, VideoGrant, WebhookConfig};
 
 mod automatic;
 pub mod recording;
@@ -85,14 +85,15 @@ fn start<T: Described>(
     variant: fn(T) -> Request,
 ) -> Result<Call, ApiError> {
     let body = variant(read(request)?);
-    let room = RoomName::from(room_and_webhooks(&body).0);
+    let room = request.room(room_and_webhooks(&body).0);
+    let id = egress_id(&request.config.region.as_str().into(), request.id_bits(ids));
     let mut info = proto::EgressInfo {
-        egress_id: egress_id(&request.config.region.as_str().into(), request.id_bits(ids)).0,
-        room_name: room.to_string(),
+        egress_id: id.within(&request.config.project).0,
+        room_name: room.name().to_owned(),
         request: Some(body),
         ..Default::default()
     };
-    let scope = if room.0.is_empty() {
+    let scope = if room.name().is_empty() {
         Scope::Egress(info.egress_id.as_str().into())
     } else {
         Scope::Room(room.clone())
@@ -101,10 +102,10 @@ fn start<T: Described>(
     let id = info.egress_id.clone();
     let attempt = record
         .as_ref()
-        .filter(|record| record.room.0.is_empty())
+        .filter(|record| record.room.name().is_empty())
         .map(|record| record.id.clone());
     let start = move |context: Context<'_>| {
-        if !room.0.is_empty() {
+        if !room.name().is_empty() {
             let room = context
                 .state
                 .rooms
@@ -142,7 +143,31 @@ fn launch(context: Context<'_>, info: proto::EgressInfo, retries: u32) -> Steps<
         }
         Err(refusal) => refusal,
     };
+    let room = room_of(&info);
+    if let Err(error) = worker::check_permission(context, &room.project()) {
+        let code = if recording::is_temporary(refusal) {
+            Code::Unavailable
+        } else {
+            error.code
+        };
+        return Err(ApiError::new(
+            code,
+            format!("no node takes it, because {refusal}; {}", error.msg),
+        ));
+    }
+    let recorder = Claims {
+        sub: info.egress_id.clone(),
+        kind: "egress".to_owned(),
+        video: Some(VideoGrant {
+            can_publish: Some(false),
+            hidden: true,
+            recorder: true,
+            ..VideoGrant::default()
+        }),
+        ..Claims::default()
+    };
     let body = rpc::StartEgressRequest {
+        token: worker::token(context, &room, recorder)?,
         egress_id: info.egress_id.clone(),
         room_id: info.room_id.clone(),
         request: info.request.clone().map(|request| match request {
@@ -239,7 +264,7 @@ fn call_handler(
             ),
         )
     };
-    request.change(Scope::Egress(id.as_str().into()), move |context| {
+    request.change(scope_of(request, &id)?, move |context| {
         let egress = find(context, &id)?;
         let is_stop = call.address.method == "StopEgress";
         if is_stop && recording::open_successor(context.state, &egress.id).is_some() {
@@ -271,30 +296,26 @@ fn update_layout(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, Api
     let body: proto::UpdateLayoutRequest = read(request)?;
     let metadata = serde_json::json!({"layout": body.layout}).to_string();
     request.check_metadata(&metadata)?;
-    request.change(
-        Scope::Egress(body.egress_id.as_str().into()),
-        move |context| {
-            let info = info_of(find(context, &body.egress_id)?);
-            let command = Command::UpdateParticipant {
-                room: info.room_name.as_str().into(),
-                identity: body.egress_id.into(),
-                update: ParticipantUpdate {
-                    metadata: Some(metadata),
-                    ..Default::default()
-                },
-            };
-            Step::propose(command, |_| Ok(Step::Done(info)))
-        },
-    )
+    request.change(scope_of(request, &body.egress_id)?, move |context| {
+        let info = info_of(find(context, &body.egress_id)?);
+        let command = Command::UpdateParticipant {
+            room: room_of(&info),
+            identity: body.egress_id.into(),
+            update: ParticipantUpdate {
+                metadata: Some(metadata),
+                ..Default::default()
+            },
+        };
+        Step::propose(command, |_| Ok(Step::Done(info)))
+    })
 }
 
 fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
     let body: proto::ListEgressRequest = read(request)?;
     if !body.egress_id.is_empty() {
-        return request.query(
-            Scope::Egress(body.egress_id.as_str().into()),
-            move |context| Ok(oldest_first([info_of(find(context, &body.egress_id)?)])),
-        );
+        return request.query(scope_of(request, &body.egress_id)?, move |context| {
+            Ok(oldest_first([info_of(find(context, &body.egress_id)?)]))
+        });
     }
     request.query(Scope::Egresses, move |context| {
         let all = if body.active {
@@ -303,7 +324,9 @@ fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
             context.state.operations()
         };
         let selected = all.values().filter(|one| {
-            is_listed(one) && (body.room_name.is_empty() || one.room.0 == body.room_name)
+            is_listed(one)
+                && one.room.is_in(&context.config.project)
+                && (body.room_name.is_empty() || one.room.name() == body.room_name)
         });
         Ok(oldest_first(selected.map(|one| info_of(one))))
     })
@@ -354,7 +377,23 @@ fn find<'a>(context: Context<'a>, id: &str) -> Result<&'a Operation, ApiError> {
         .state
         .operation(&id.into())
         .filter(|one| is_listed(one));
-    Ok(found.ok_or_else(|| ApiError::new(Code::NotFound, "egress does not exist"))?)
+    Ok(found.ok_or_else(not_found)?)
+}
+
+fn not_found() -> ApiError {
+    ApiError::new(Code::NotFound, "egress does not exist")
+}
+
+/// Returns the scope of a call that names an egress. No call may use the id without this check.
+fn scope_of(request: &ApiRequest<'_>, id: &str) -> Result<Scope, ApiError> {
+    let id = EntryId::from(id);
+    (id.project() == request.config.project)
+        .then_some(Scope::Egress(id))
+        .ok_or_else(not_found)
+}
+
+fn room_of(info: &proto::EgressInfo) -> RoomName {
+    RoomName::new(&EntryId::from(&*info.egress_id).project(), &info.room_name)
 }
 
 /// Handles a worker's `CreateEgress` and `UpdateEgress`.
@@ -384,12 +423,7 @@ fn record(context: Context<'_>, info: &proto::EgressInfo) -> Operation {
         updated_at_ns: info.updated_at,
         info: redact::egress(info).encode_to_vec(),
         webhooks: webhooks.collect(),
-        ..Operation::new(
-            id,
-            OperationKind::Egress,
-            region,
-            info.room_name.as_str().into(),
-        )
+        ..Operation::new(id, OperationKind::Egress, region, room_of(info))
     }
 }
 

@@ -209,6 +209,7 @@ fn code(rejection: &Rejection) -> Code {
         Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
         Rejection::RoomFull
         | Rejection::StateFull(_)
+        | Rejection::ProjectLimit(_)
         | Rejection::LimitExceeded(_)
         | Rejection::AudienceOnly => Code::ResourceExhausted,
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::Unauthenticated,

@@ -7,7 +7,7 @@ use flotilla_model::State;
 use flotilla_model::catalog::{CatalogCommand, EntryKind, Value};
 use flotilla_model::command::Rejection;
 use flotilla_model::encoding::digest;
-use flotilla_model::id::{Region, RoomName, RoomSid, UnixMillis};
+use flotilla_model::id::{EntryId, ProjectId, Region, RoomName, RoomSid, UnixMillis};
 use flotilla_model::ingress::{Ingress, IngressSettings};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
 use flotilla_model::track::Kind;
@@ -107,6 +107,7 @@ fn create(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call, ApiError
     check(request.config, &info)?;
     if input == Input::UrlInput {
         info.url = body.url;
+        info.ingress_id = EntryId(info.ingress_id).within(&request.config.project).0;
         return stream::pull(request, info);
     }
     // The generator has a random seed for this request alone, and the hash hides its output.
@@ -174,7 +175,7 @@ fn delete(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> 
     let public_url = request.public_url.to_owned();
     request.change(Scope::Cluster, move |context| {
         // A retried request finds the tombstone.
-        let value = &context.state.entry(&key).ok_or_else(not_found)?.value;
+        let value = &context.entry(&key).ok_or_else(not_found)?.value;
         let last = current_info(context, value, &public_url)
             .ok()
             .or_else(|| value.ingress().map(plain_info));
@@ -198,12 +199,11 @@ fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
             body.room_name.is_empty()
                 || value
                     .ingress()
-                    .is_some_and(|one| one.settings.room.0 == body.room_name)
+                    .is_some_and(|one| one.settings.room.name() == body.room_name)
         };
         let values = if body.ingress_id.is_empty() {
             context
-                .state
-                .values_of(EntryKind::Ingress)
+                .values(EntryKind::Ingress)
                 .filter(is_in_room)
                 .collect()
         } else {
@@ -223,12 +223,16 @@ fn list(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiError> {
 ///
 /// # Errors
 /// Returns `malformed` for any other bytes.
-pub fn listed_rooms(format: Format, response: &[u8]) -> Result<BTreeSet<RoomName>, ApiError> {
+pub fn listed_rooms(
+    project: &ProjectId,
+    format: Format,
+    response: &[u8],
+) -> Result<BTreeSet<RoomName>, ApiError> {
     let listed: proto::ListIngressResponse = format.read(response)?;
     Ok(listed
         .items
         .into_iter()
-        .map(|one| one.room_name.into())
+        .map(|one| RoomName::new(project, &one.room_name))
         .collect())
 }
 
@@ -308,7 +312,7 @@ fn seal(config: &SessionConfig, mut info: proto::IngressInfo, region: Region) ->
     info.state = None;
     let settings = IngressSettings {
         name: info.name.clone(),
-        room: info.room_name.as_str().into(),
+        room: RoomName::new(&config.project, &info.room_name),
         identity: info.participant_identity.as_str().into(),
         participant_name: info.participant_name.clone(),
         participant_metadata: std::mem::take(&mut info.participant_metadata),
@@ -443,7 +447,7 @@ fn plain_info(ingress: &Ingress) -> proto::IngressInfo {
                 source: source as i32,
                 encoding_options: None,
             }),
-        room_name: settings.room.0,
+        room_name: settings.room.name().to_owned(),
         participant_identity: settings.identity.0,
         participant_name: settings.participant_name,
         participant_metadata: settings.participant_metadata,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use flotilla_model::State;
 use flotilla_model::command::{Command, CreateRoom, Outcome, ParticipantUpdate, Rejection, Reply};
-use flotilla_model::id::{Identity, RoomName, TrackSid, UnixMillis};
+use flotilla_model::id::{Identity, ProjectId, RoomName, TrackSid, UnixMillis};
 use flotilla_model::limit;
 use flotilla_model::limit::REVOCATION_LEEWAY_MS;
 use flotilla_model::participant::LeaveReason;
@@ -141,7 +141,7 @@ pub struct Query {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum QueryKind {
-    Rooms(BTreeSet<RoomName>, RoomWriter),
+    Rooms(ProjectId, BTreeSet<RoomName>, RoomWriter),
     Participants(RoomName),
     Participant(RoomName, Identity),
 }
@@ -272,7 +272,8 @@ fn list_rooms(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiErr
     request.require(|video| video.room_list)?;
     let body: proto::ListRoomsRequest = request.read()?;
     Ok(request.read_state(QueryKind::Rooms(
-        body.names.into_iter().map(RoomName).collect(),
+        request.config.project.clone(),
+        body.names.iter().map(|name| request.room(name)).collect(),
         request.room_writer(),
     )))
 }
@@ -299,7 +300,7 @@ fn delete_room(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiEr
     if body.room.is_empty() {
         return Err(ApiError::rejected(&Rejection::RoomNotFound));
     }
-    let room = RoomName(body.room);
+    let room = request.room(&body.room);
     Ok(request.propose(Command::DeleteRoom { room }, ResponseKind::DeleteRoom))
 }
 
@@ -536,7 +537,7 @@ impl Responder {
 impl Query {
     pub(super) fn scope(&self) -> Scope {
         match &self.kind {
-            QueryKind::Rooms(names, _) => Scope::Rooms(names.clone()),
+            QueryKind::Rooms(_, names, _) => Scope::Rooms(names.clone()),
             QueryKind::Participants(room) | QueryKind::Participant(room, _) => {
                 Scope::Room(room.clone())
             }
@@ -577,10 +578,10 @@ impl Query {
     pub fn run(&self, state: &State) -> Result<Vec<u8>, ApiError> {
         let format = self.format;
         Ok(match &self.kind {
-            QueryKind::Rooms(names, writer) => {
+            QueryKind::Rooms(project, names, writer) => {
                 let write = |room: &Arc<Room>| writer.room(room);
                 let rooms = if names.is_empty() {
-                    state.rooms.values().map(write).collect()
+                    state.rooms_in(project).map(write).collect()
                 } else {
                     names
                         .iter()

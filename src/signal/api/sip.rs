@@ -23,6 +23,7 @@ use record::Record;
 mod field;
 pub(super) mod inbound;
 mod outbound;
+mod project;
 mod record;
 
 pub(super) const SERVICE: Service = Service {
@@ -180,6 +181,7 @@ fn seal<T: Record>(context: Context<'_>, record: &T) -> Result<Value, ApiError> 
         name: record.name().to_owned(),
         sealed: context.config.cipher.seal(record),
         index: field::index(&record.filters()),
+        project: context.config.project.stored(),
     })
 }
 
@@ -195,8 +197,7 @@ fn find<T: Record>(context: Context<'_>, id: &str) -> Result<T, ApiError> {
 /// Returns all records of a kind, in the order of their ids.
 fn all<T: Record>(context: Context<'_>) -> Result<Vec<T>, ApiError> {
     context
-        .state
-        .values_of(T::KIND)
+        .values(T::KIND)
         .map(|value| open(context, value))
         .collect()
 }
@@ -212,11 +213,10 @@ fn candidates<T: Record>(
             .iter()
             .zip(&sought)
             .all(|(own, sought)| own.is_empty() || sought.is_empty() || !own.is_disjoint(sought)),
-        Value::Ingress(_) => false,
+        _ => false,
     };
     context
-        .state
-        .values_of(T::KIND)
+        .values(T::KIND)
         .filter(may_match)
         .map(|value| open(context, value))
         .collect()
@@ -366,7 +366,6 @@ fn delete_rule(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Call, ApiEr
         let key = Rule::KIND.key(id.as_str().into());
         // A retried request finds the tombstone.
         let entry = context
-            .state
             .entry(&key)
             .ok_or_else(|| ApiError::rejected(&Rejection::EntryNotFound(key.kind)))?;
         let last = Rule {

@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use flotilla_model::State;
-use flotilla_model::catalog::{CatalogCommand, EntryKey, Value};
+use flotilla_model::catalog::{CatalogCommand, Entry, EntryKey, EntryKind, Value};
 use flotilla_model::command::{Command, Rejection};
 use flotilla_model::id::UnixMillis;
 use flotilla_model::sealed::Sealed;
@@ -26,7 +26,7 @@ const UPDATE_RETRIES: u32 = 32;
 pub struct Context<'a> {
     /// A state that includes what the earlier steps have committed in this region.
     pub state: &'a State,
-    /// The node's configuration.
+    /// The settings for the caller's project. For a worker or the node itself, those of the default one.
     pub config: &'a SessionConfig,
     /// The wall clock.
     pub now: UnixMillis,
@@ -144,10 +144,20 @@ impl<T: 'static> Step<T> {
 impl<'a> Context<'a> {
     /// Returns a catalog entry's value, or `not_found`.
     pub(super) fn value(self, key: &EntryKey) -> Result<&'a Value, ApiError> {
-        self.state
-            .entry(key)
-            .and_then(|entry| entry.live())
+        self.entry(key)
+            .and_then(Entry::live)
             .ok_or_else(|| ApiError::rejected(&Rejection::EntryNotFound(key.kind)))
+    }
+
+    /// Returns a catalog entry or its tombstone, unless it is another project's.
+    pub(super) fn entry(self, key: &EntryKey) -> Option<&'a Entry> {
+        let entry = self.state.entry(key)?;
+        (entry.value.project() == self.config.project).then_some(entry)
+    }
+
+    /// Returns the project's values of one kind, in the order of their ids.
+    pub(super) fn values(self, kind: EntryKind) -> impl Iterator<Item = &'a Value> {
+        self.state.values_in(&self.config.project, kind)
     }
 
     /// Decrypts the credentials of the record `name`.

@@ -5,7 +5,7 @@
 use aws_lc_rs::digest::{self, SHA256};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_model::encoding;
-use flotilla_model::id::UnixMillis;
+use flotilla_model::id::{ProjectId, UnixMillis};
 use flotilla_model::operation::OperationKind;
 use flotilla_model::room::RoomSummary;
 use flotilla_model::webhook::{Notice, QueuedEvent};
@@ -105,14 +105,14 @@ fn event_id(room: &RoomSummary, notice: &Notice) -> String {
     )
 }
 
-/// Returns the `Authorization` header for `body`.
+/// Returns the `Authorization` header for `body`. An empty `key` lets the node choose one of `project`.
 ///
 /// # Errors
 ///
-/// Fails if this node does not have the API key.
+/// Fails if the project does not have the API key.
 pub fn authorization(
     body: &[u8],
-    key: &str,
+    (project, key): (&ProjectId, &str),
     config: &SessionConfig,
     now: UnixMillis,
 ) -> Result<String, TokenError> {
@@ -120,9 +120,6 @@ pub fn authorization(
         sha256: BASE64_STANDARD.encode(digest::digest(&SHA256, body)),
         ..Claims::valid_for(now, TOKEN_LIFETIME_S)
     };
-    token::create(
-        claims,
-        key,
-        &config.keys.secret(key).ok_or(TokenError::UnknownKey)?,
-    )
+    let (key, secret) = (config.keys.signer(project, key)).ok_or(TokenError::UnknownKey)?;
+    token::create(claims, &key, &secret)
 }

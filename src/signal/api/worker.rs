@@ -5,15 +5,17 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use flotilla_model::id::{EntryId, UnixMillis};
+use flotilla_model::id::{EntryId, ProjectId, RoomName, UnixMillis};
 use flotilla_model::operation::{Operation, OperationKind, Stage};
 use livekit_protocol as proto;
 use prost::Message;
 
+use super::step::Context;
 use super::{ApiError, Code};
 use crate::convert::nanos;
 use crate::psrpc::wire::{Response, Status};
 use crate::psrpc::{Address, rpc};
+use crate::token::{self, Claims, VideoGrant};
 
 /// The workers' services that nodes call.
 pub const SERVICES: [&str; 5] = [
@@ -23,6 +25,50 @@ pub const SERVICES: [&str; 5] = [
     "IngressHandler",
     "SIPInternal",
 ];
+
+/// Lifetime of a worker's token in seconds, the same as of one that it signs itself.
+const TOKEN_LIFETIME_S: u64 = 24 * 3600;
+
+/// Refuses a request that makes a worker connect to an address of the project's choice, or use its own store.
+/// No node can confine a worker, so only the operator can allow that.
+pub(super) fn check_permission(context: Context<'_>, project: &ProjectId) -> Result<(), ApiError> {
+    if project.is_default()
+        || (context.state.project(project)).is_some_and(|own| own.may_use_workers)
+    {
+        return Ok(());
+    }
+    let text = "this needs a worker, and the operator has not allowed the project to use one (`--allow-workers`)";
+    Err(ApiError::new(Code::FailedPrecondition, text))
+}
+
+/// Returns the token with which a worker joins `room`. It is empty for the default project, because the worker's
+/// own key leads there.
+pub(super) fn token(
+    context: Context<'_>,
+    room: &RoomName,
+    claims: Claims,
+) -> Result<String, ApiError> {
+    let Some(project) = room.project().stored() else {
+        return Ok(String::new());
+    };
+    let Claims { nbf, iat, exp, .. } = Claims::valid_for(context.now, TOKEN_LIFETIME_S);
+    let video = Some(VideoGrant {
+        room_join: true,
+        room: room.name().to_owned(),
+        ..claims.video.unwrap_or_default()
+    });
+    let claims = Claims {
+        nbf,
+        iat,
+        exp,
+        video,
+        ..claims
+    };
+    let signer = context.config.keys.signer(&project, "");
+    let (key, secret) = signer
+        .ok_or_else(|| ApiError::new(Code::FailedPrecondition, "the project has no API key"))?;
+    Ok(token::create(claims, &key, &secret)?)
+}
 
 /// A request for one worker. `Debug` omits the body, which has credentials.
 #[derive(Clone)]

@@ -293,9 +293,9 @@ impl Core {
         use flotilla_model::command::Rejection;
         let reason = match error {
             CommitError::Rejected(Rejection::NotPermitted(_)) => Reason::NotAllowed,
-            CommitError::Rejected(Rejection::LimitExceeded(_) | Rejection::StateFull(_)) => {
-                Reason::LimitExceeded
-            }
+            CommitError::Rejected(
+                Rejection::LimitExceeded(_) | Rejection::StateFull(_) | Rejection::ProjectLimit(_),
+            ) => Reason::LimitExceeded,
             CommitError::Rejected(Rejection::TrackNotFound | Rejection::ParticipantNotFound) => {
                 Reason::NotFound
             }

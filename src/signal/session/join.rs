@@ -209,9 +209,8 @@ pub(super) fn join_of(
     sid: ParticipantSid,
     home: NodeId,
 ) -> Join {
-    let video = claims.video.as_ref();
     Join {
-        room: video.map_or("", |video| &video.room).into(),
+        room: claims.room_name(),
         create: None,
         sid,
         identity: claims.identity().into(),

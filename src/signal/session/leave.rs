@@ -237,7 +237,7 @@ impl Live {
         };
         claims.attributes.remove(JOB_ATTRIBUTE);
         let video = claims.video.get_or_insert_default();
-        video.room = name.to_string();
+        video.room = name.name().to_owned();
         video.room_admin = false;
         // If the key of the join is gone, the client leaves this room and cannot enter the other.
         let token =
@@ -248,7 +248,7 @@ impl Live {
         core.reply(Message::RefreshToken(token.clone()));
         core.reply(Message::RoomMoved(proto::RoomMovedResponse {
             room: Some(proto::Room {
-                name: name.to_string(),
+                name: name.name().to_owned(),
                 sid: sid.to_string(),
                 ..proto::Room::default()
             }),

@@ -293,6 +293,7 @@ impl TryFrom<WebhookConfig> for Webhook {
             receiver: Receiver {
                 url,
                 api_key: config.signing_key,
+                project: None,
             },
             include: config.filter_params.include_events,
             exclude: config.filter_params.exclude_events,

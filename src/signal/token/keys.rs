@@ -1,17 +1,30 @@
-//! The API keys of a node, which an operator can replace while it runs.
+//! The API keys of a node: those of its configuration, which an operator can replace, and those of the catalog.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
+use flotilla_model::State;
+use flotilla_model::catalog::EntryKind;
 use flotilla_model::encoding::digest;
+use flotilla_model::id::ProjectId;
 
 use super::Claims;
+use crate::seal::Cipher;
 
 /// API keys with their secrets. Clones share one set, which can be replaced. `Debug` shows the keys
 /// only.
 #[derive(Clone, Default)]
-pub struct Keys(Arc<ArcSwap<Vec<(String, String)>>>);
+pub struct Keys {
+    /// The keys of the configuration. They belong to the default project.
+    configured: Arc<ArcSwap<Vec<(String, String)>>>,
+    catalog: Arc<OnceLock<Catalog>>,
+}
+
+struct Catalog {
+    state: Box<dyn Fn() -> Arc<State> + Send + Sync>,
+    cipher: Cipher,
+}
 
 /// Identifies an API key together with its secret, so that a key with a new secret counts as another key.
 /// The default is that of no key.
@@ -36,24 +49,52 @@ impl Keys {
     /// Creates the set from key and secret pairs.
     #[must_use]
     pub fn new(pairs: Vec<(String, String)>) -> Self {
-        Self(Arc::new(ArcSwap::from_pointee(pairs)))
+        Self {
+            configured: Arc::new(ArcSwap::from_pointee(pairs)),
+            catalog: Arc::default(),
+        }
     }
 
-    /// Replaces the pairs, in all clones.
+    /// Adds the keys of the catalog, in all clones. `state` returns the newest state. Only the first call counts.
+    pub fn follow(&self, state: impl Fn() -> Arc<State> + Send + Sync + 'static, cipher: Cipher) {
+        let state = Box::new(state);
+        self.catalog.get_or_init(|| Catalog { state, cipher });
+    }
+
+    /// Replaces the keys of the configuration, in all clones.
     pub fn replace(&self, pairs: Vec<(String, String)>) {
-        self.0.store(Arc::new(pairs));
+        self.configured.store(Arc::new(pairs));
     }
 
-    /// Returns the present keys with their secrets. Do not keep them, because a key may be removed.
+    /// Returns the keys of the configuration with their secrets. Do not keep them, because a key may be removed.
     #[must_use]
     pub fn pairs(&self) -> Arc<Vec<(String, String)>> {
-        self.0.load_full()
+        self.configured.load_full()
     }
 
-    /// Returns the secret of an API key.
+    /// Returns the newest state, once the keys follow one.
+    pub(crate) fn state(&self) -> Option<Arc<State>> {
+        Some((self.catalog.get()?.state)())
+    }
+
+    /// Returns the project that an API key admits to, and its secret.
     #[must_use]
-    pub fn secret(&self, key: &str) -> Option<String> {
-        let pairs = self.0.load();
+    pub fn find(&self, key: &str) -> Option<(ProjectId, String)> {
+        if let Some(secret) = self.configured_secret(key) {
+            return Some((ProjectId::DEFAULT, secret));
+        }
+        let catalog = self.catalog.get()?;
+        let state = (catalog.state)();
+        let key = state
+            .api_key(key)
+            .filter(|key| state.is_active(&key.project))?;
+        Some((key.project.clone(), catalog.cipher.open(&key.secret)?))
+    }
+
+    /// Returns the secret of a key of the configuration.
+    #[must_use]
+    pub fn configured_secret(&self, key: &str) -> Option<String> {
+        let pairs = self.configured.load();
         let (_, secret) = pairs.iter().find(|(known, _)| known == key)?;
         Some(secret.clone())
     }
@@ -62,34 +103,51 @@ impl Keys {
     /// sign what the node derives from them.
     #[must_use]
     pub fn secret_of(&self, claims: &Claims) -> Option<String> {
-        self.secret(&claims.iss)
-            .filter(|secret| Fingerprint::of(&claims.iss, secret) == claims.signer)
+        let (project, secret) = self.find(&claims.iss)?;
+        let is_same = Fingerprint::of(&claims.iss, &secret) == claims.signer;
+        (is_same && project == claims.project).then_some(secret)
+    }
+
+    /// Returns a key of `project` with its secret, for what derives from no token. An empty `key` chooses the first
+    /// one of the configuration, or else the oldest. A suspended project still signs its last webhooks.
+    #[must_use]
+    pub fn signer(&self, project: &ProjectId, key: &str) -> Option<(String, String)> {
+        let is_named = |name: &str| key.is_empty() || name == key;
+        let pairs = self.configured.load();
+        if project.is_default()
+            && let Some(pair) = pairs.iter().find(|(name, _)| is_named(name))
+        {
+            return Some(pair.clone());
+        }
+        let catalog = self.catalog.get()?;
+        let state = (catalog.state)();
+        let keys = state.entries_in(project, EntryKind::ApiKey);
+        let named = keys.filter(|entry| is_named(entry.value.name()));
+        let oldest = &named.min_by_key(|entry| entry.written_at)?.value;
+        Some((
+            oldest.name().to_owned(),
+            catalog.cipher.open(oldest.sealed())?,
+        ))
     }
 
     /// Returns a number that is equal on two nodes if their keys and secrets are, in any order.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        let mut pairs = Vec::clone(&self.0.load());
+        let mut pairs = Vec::clone(&self.configured.load());
         pairs.sort();
         digest(&pairs)
-    }
-
-    /// Returns the first key and its secret, for what derives from no token.
-    #[must_use]
-    pub fn first(&self) -> Option<(String, String)> {
-        self.0.load().first().cloned()
     }
 
     /// Returns whether no API key is configured.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.load().is_empty()
+        self.configured.load().is_empty()
     }
 }
 
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs = self.0.load();
+        let pairs = self.configured.load();
         f.debug_list()
             .entries(pairs.iter().map(|(key, _)| key))
             .finish()

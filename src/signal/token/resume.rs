@@ -6,7 +6,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use flotilla_model::id::{ParticipantSid, UnixMillis};
+use flotilla_model::id::{ParticipantSid, RoomName, UnixMillis};
 
 use super::{Claims, Fingerprint, Header, Keys, Parts, TokenError, check_times, encode_part, sign};
 use crate::seal::Cipher;
@@ -21,10 +21,12 @@ pub(crate) fn create_for_session(
     let payload = encode_part(claims)?;
     let secret = keys.secret_of(claims);
     let is_signed = [u8::from(secret.is_some())];
+    // The key may be gone at the resume, and can then not tell the project.
+    let session = RoomName::new(&claims.project, sid.as_str());
     let content = [
         &claims.signer.0.to_be_bytes(),
         &is_signed[..],
-        sid.as_str().as_bytes(),
+        session.key().as_bytes(),
     ]
     .concat();
     let seal = cipher.seal_with(payload.as_bytes(), content);
@@ -48,8 +50,10 @@ pub(crate) fn verify_for_resume(
     let seal = URL_SAFE_NO_PAD.decode(parts.header.resume.as_ref()?).ok()?;
     let content = cipher.open_with(parts.payload.as_bytes(), &seal)?;
     let (signer, rest) = content.split_first_chunk()?;
-    let (is_signed, sid) = rest.split_first()?;
+    let (is_signed, session) = rest.split_first()?;
+    let session = RoomName::from_key(str::from_utf8(session).ok()?);
     let claims = Claims {
+        project: session.project(),
         signer: Fingerprint(u64::from_be_bytes(*signer)),
         ..parts.claims().ok()?
     };
@@ -57,5 +61,5 @@ pub(crate) fn verify_for_resume(
         return None;
     }
     check_times(&claims, now).ok()?;
-    Some((claims, str::from_utf8(sid).ok()?.into()))
+    Some((claims, session.name().into()))
 }

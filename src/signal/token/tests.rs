@@ -245,10 +245,14 @@ fn participant_permission_set_in_a_jwt_is_unchanged_after_signing_and_verifying(
 #[test]
 fn joining_requires_a_grant_a_room_and_an_identity() {
     assert_eq!(claims().joinable_room(None), Ok("room"));
-    assert_eq!(claims().joinable_room(Some("room")), Ok("room"));
-    assert_eq!(claims().joinable_room(Some("")), Ok("room"));
+    assert_eq!(claims().joinable_room(Some(&"room".into())), Ok("room"));
+    let same_name = RoomName::new(&ProjectId::generate(0), "room");
     assert_eq!(
-        claims().joinable_room(Some("other")),
+        claims().joinable_room(Some(&same_name)),
+        Err(TokenError::OtherRoom)
+    );
+    assert_eq!(
+        claims().joinable_room(Some(&"other".into())),
         Err(TokenError::OtherRoom)
     );
     let without = |change: fn(&mut Claims)| {

@@ -11,13 +11,14 @@ impl Client {
     fn claims(&self) -> Claims {
         let seconds = 1_700_000_000 + self.issued_at;
         Claims {
+            project: self.room.project(),
             sub: self.identity.clone(),
             iat: Some(seconds),
             nbf: Some(seconds),
             exp: Some(seconds + 36_000),
             video: Some(VideoGrant {
                 room_join: true,
-                room: self.room.clone(),
+                room: self.room.name().to_owned(),
                 hidden: self.number % 5 == 2,
                 can_update_own_metadata: Some(true),
                 ..VideoGrant::default()

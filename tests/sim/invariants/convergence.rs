@@ -83,10 +83,7 @@ impl Invariant for Convergence {
                 }
                 continue;
             }
-            let room = state
-                .rooms
-                .values()
-                .find(|room| room.name.as_str() == client.room);
+            let room = state.rooms.values().find(|room| room.name == client.room);
             let me = room.and_then(|room| {
                 let mut participants = room.participants.values();
                 participants.find(|participant| Some(&participant.sid) == client.sid.as_ref())

@@ -43,6 +43,7 @@ impl Invariant for Stable {
                 client,
                 sid,
                 instead_of: Some(before),
+                ..
             } => Err(format!("client {client} resumed {before} and is {sid} now")),
             Fact::RejoinRequested {
                 client,

@@ -265,7 +265,7 @@ impl Simulation {
         let mut result = region.site.apply(Command::Join(join.clone())).result;
         // The holders are out of reach, so this region creates the room anew.
         if result == Err(Rejection::RoomNotFound) {
-            region.site.hold(room.as_str());
+            region.site.hold(room.name());
             result = region.site.apply(Command::Join(join)).result;
         }
         if result.is_err() {

@@ -135,7 +135,7 @@ impl Simulation {
                 for key in batch.withdrawn.clone() {
                     if let Key::Participant(room, identity) = key
                         && site
-                            .participant(room.as_str(), identity.as_str())
+                            .participant(room.name(), identity.as_str())
                             .is_some_and(|p| p.presence.is_from(&name))
                     {
                         site.done(Command::Leave {

@@ -132,7 +132,7 @@ impl Simulation {
         let mut present = self
             .clients
             .iter()
-            .filter(|client| client.room == room.as_str())
+            .filter(|client| client.room == room.name())
             .filter_map(|client| client.session.as_ref());
         if !present.any(|one| one.region == at && one.is_connected) {
             return Ok(());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use flotilla_config::files;
 use flotilla_node::api::admin::proto::admin_client::AdminClient;
-use flotilla_node::api::admin::{Challenge, Starting, TokenFile, proto};
+use flotilla_node::api::admin::{Challenge, PROJECT, Starting, TokenFile, proto};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
@@ -120,6 +120,7 @@ pub(super) struct Client {
     address: String,
     /// The value of `authorization`.
     token: Option<MetadataValue<Ascii>>,
+    project: Option<MetadataValue<Ascii>>,
     is_encrypted: bool,
     consistency: proto::Consistency,
 }
@@ -154,9 +155,60 @@ impl Client {
             token: token
                 .transpose()
                 .context("--token contains invalid characters")?,
+            project: None,
             is_encrypted,
             consistency,
         })
+    }
+
+    /// Makes all calls about the project with this name or id.
+    pub(super) fn about(mut self, project: Option<&str>) -> anyhow::Result<Self> {
+        if let Some(name) = project {
+            // An empty name, as from an unset variable, must not mean the default project.
+            anyhow::ensure!(!name.trim().is_empty(), "the project's name is empty");
+            let value = name.parse().ok();
+            self.project = Some(value.with_context(|| format!("project {name:?} does not exist"))?);
+        }
+        Ok(self)
+    }
+
+    /// Makes one unary call, and returns its gRPC status if it fails.
+    pub(super) async fn try_call<T, R>(
+        &self,
+        message: T,
+        rpc: impl AsyncFnOnce(AdminClient<Channel>, Request<T>) -> Result<Response<R>, Status>,
+    ) -> Result<R, Status> {
+        Ok(rpc(self.service.clone(), self.unary(message))
+            .await?
+            .into_inner())
+    }
+
+    /// Like [`Self::try_call`], with an error for the operator.
+    pub(super) async fn call<T, R>(
+        &self,
+        message: T,
+        rpc: impl AsyncFnOnce(AdminClient<Channel>, Request<T>) -> Result<Response<R>, Status>,
+    ) -> anyhow::Result<R> {
+        (self.try_call(message, rpc).await).map_err(|status| self.explain(&status))
+    }
+
+    pub(super) async fn projects(&self) -> anyhow::Result<Vec<proto::Project>> {
+        let list = collect(async |page| {
+            let consistency = self.consistency.into();
+            let request = proto::ListRequest { consistency, page };
+            let part = self
+                .call(request, async |mut to, request| {
+                    to.list_projects(request).await
+                })
+                .await?;
+            Ok(ListPage {
+                entries: part.projects,
+                next_page_token: part.next_page_token,
+                room_version: 0,
+                position: None,
+            })
+        });
+        Ok(list.await?.entries)
     }
 
     /// Returns the console's URL. Its fragment signs in, and a browser sends that to no server.
@@ -179,6 +231,9 @@ impl Client {
             request
                 .metadata_mut()
                 .insert("authorization", token.clone());
+        }
+        if let Some(project) = &self.project {
+            request.metadata_mut().insert(PROJECT, project.clone());
         }
         request
     }
@@ -264,12 +319,6 @@ impl Client {
             consistency: self.consistency.into(),
         });
         let response = self.service.list_nodes(request).await;
-        self.unpack(response)
-    }
-
-    pub(super) async fn report(&mut self) -> anyhow::Result<proto::GetNodeReportResponse> {
-        let request = self.unary(proto::GetNodeReportRequest {});
-        let response = self.service.get_node_report(request).await;
         self.unpack(response)
     }
 

@@ -24,6 +24,17 @@ pub(super) fn row(table: &mut Table, cells: Vec<String>) {
     table.add_row(cells.into_iter().map(|cell| sanitize(&cell)));
 }
 
+/// Renders a list, or says `nothing`. Unlike [`row`], it cuts no text, because ids and URLs get copied from it.
+pub(super) fn list<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+    nothing: &str,
+) -> String {
+    let mut list = table(&header);
+    list.add_rows(rows.map(|cells| cells.map(|cell| cell.replace(char::is_control, "\u{fffd}"))));
+    print(&list, nothing)
+}
+
 fn print(table: &Table, nothing: &str) -> String {
     if table.is_empty() {
         format!("{nothing}\n")

@@ -4,7 +4,7 @@ use clap::Parser;
 use flotilla_node::api::admin::fixture::{Port, TOKEN};
 use serde_json::Value;
 
-use super::{AdminArgs, client, execute};
+use super::{AdminArgs, execute};
 
 #[derive(Parser)]
 struct Cli {
@@ -20,7 +20,7 @@ fn parse(address: &str, arguments: &[&str]) -> AdminArgs {
 
 async fn try_run(port: &Port, arguments: &[&str]) -> anyhow::Result<(Value, String)> {
     let args = parse(&port.address.to_string(), arguments);
-    execute(&mut client(&args).await?, args.command).await
+    execute(&mut args.port.connect(None).await?, args.command).await
 }
 
 async fn run(port: &Port, arguments: &[&str]) -> (Value, String) {
@@ -125,15 +125,23 @@ async fn errors_explain_missing_room_wrong_token_and_unreachable_node() {
     let missing = missing.expect_err("does not exist").to_string();
     assert_eq!(missing, "requested room does not exist");
     let mut args = parse(&port.address.to_string(), &["nodes"]);
-    args.token = Some("another".to_owned());
-    let refused = execute(&mut client(&args).await.expect("parses"), args.command).await;
+    args.port.token = Some("another".to_owned());
+    let refused = execute(
+        &mut args.port.connect(None).await.expect("parses"),
+        args.command,
+    )
+    .await;
     let refused = refused.expect_err("is refused").to_string();
     assert!(refused.contains("FLOTILLA_ADMIN_TOKEN"), "{refused}");
 
     let address = port.address.to_string();
     port.close().await;
     let args = parse(&address, &["nodes"]);
-    let unreachable = execute(&mut client(&args).await.expect("parses"), args.command).await;
+    let unreachable = execute(
+        &mut args.port.connect(None).await.expect("parses"),
+        args.command,
+    )
+    .await;
     let unreachable = unreachable.expect_err("is not reached").to_string();
     assert!(unreachable.contains("cannot be reached"), "{unreachable}");
     assert!(unreachable.contains(&address), "{unreachable}");

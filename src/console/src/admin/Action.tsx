@@ -2,35 +2,42 @@
 
 import { Code, ConnectError, type CallOptions } from '@connectrpc/connect';
 import { useMutation } from '@tanstack/react-query';
-import { createContext, use, useEffect, useRef, useState, type ReactNode } from 'react';
+import { createContext, use, useEffect, useRef, useState, type ReactNode, type SubmitEvent } from 'react';
 
-import { explain, inRegion, isSilent, queries } from './api';
+import { explain, isSilent, queries, within, type Scope } from './api';
 import { Name, visible } from './elements';
 import { sentence } from './format';
+import { useRights } from './rights';
 import { useRoute } from './route';
 
 const TIMEOUT_MS = 30_000;
 const DONE_SHOWN_MS = 4000;
 
-interface Request {
+interface Request<Response = unknown> extends Scope {
   verb: string;
   subject: string;
   /** What the action does. */
   children: ReactNode;
   /** The label of a checkbox, whose value `run` gets. */
   option?: string;
-  /** Defaults to the region in the URL. */
-  region?: string;
-  run: (call: CallOptions, option: boolean) => Promise<unknown>;
+  /** Hides the checkbox until the node has refused with this code. */
+  optionAfter?: Code;
+  /** Inputs, whose values `run` gets. */
+  fields?: ReactNode;
+  run: (call: CallOptions, option: boolean, form: FormData) => Promise<Response>;
+  /** Keeps the dialog open, with what the response says. */
+  show?(response: Response): ReactNode;
 }
 
 const Ask = createContext<(request: Request) => void>(() => {});
 
-export function Action(request: Request) {
+/** A viewer gets no button. Where an action needs more than a moderator, its view checks that. */
+export function Action<Response>(request: Request<Response>) {
   const ask = use(Ask);
-  const { region } = useRoute();
+  const { project, region } = useRoute();
+  if (!useRights().mayModerate) return null;
   return (
-    <button aria-label={`${request.verb} ${visible(request.subject)}`} onClick={() => ask({ region, ...request })}>
+    <button aria-label={`${request.verb} ${visible(request.subject)}`} onClick={() => ask({ project, region, ...request })}>
       {request.verb}
     </button>
   );
@@ -62,40 +69,69 @@ export function Confirmations({ children }: { children: ReactNode }) {
 function Dialog({ request, onClose, onDone }: { request: Request; onClose: () => void; onDone: () => void }) {
   const dialog = useRef<HTMLDialogElement>(null);
   const [option, setOption] = useState(false);
+  const [offersOption, setOffersOption] = useState(!request.optionAfter);
   useEffect(() => dialog.current?.showModal(), []);
-  const { mutate, isPending, error } = useMutation({
-    mutationFn: () => request.run({ ...inRegion(request.region ?? ''), timeoutMs: TIMEOUT_MS }, option),
+  const close = () => dialog.current?.close();
+  const { mutate, isPending, isSuccess, data, error } = useMutation({
+    mutationFn: (form: FormData) => request.run({ ...within(request), timeoutMs: TIMEOUT_MS }, option, form),
     onSuccess() {
-      dialog.current?.close();
+      if (request.show) return;
+      close();
       onDone();
     },
+    onError: (error) => ConnectError.from(error).code === request.optionAfter && setOffersOption(true),
     onSettled: () => void queries.invalidateQueries(),
   });
   const failure = error && ConnectError.from(error);
+  const submit = (event: SubmitEvent<HTMLFormElement>) => {
+    event.preventDefault();
+    if (!isPending) mutate(new FormData(event.currentTarget));
+  };
+  const hasResult = isSuccess && !!request.show;
   return (
     <dialog ref={dialog} aria-labelledby="question" aria-describedby="effect" onClose={onClose}>
       <h2 id="question">
-        {request.verb} <Name>{request.subject}</Name>?
+        {request.verb} <Name>{request.subject}</Name>
+        {!hasResult && '?'}
       </h2>
-      <p id="effect">{request.children}</p>
-      {request.option && (
-        <label>
-          <input type="checkbox" checked={option} onChange={({ target }) => setOption(target.checked)} />
-          {request.option}
-        </label>
+      {hasResult ? (
+        <>
+          {/* The focus is not on the button, so that a second Enter cannot discard a secret. */}
+          <div id="effect" tabIndex={-1} ref={focus}>
+            {request.show?.(data)}
+          </div>
+          <footer>
+            <button onClick={close}>Close</button>
+          </footer>
+        </>
+      ) : (
+        <form onSubmit={submit} autoComplete="off">
+          <p id="effect">{request.children}</p>
+          {request.fields}
+          {failure && (
+            <p className="notice" role="alert">
+              {sentence(visible(explain(failure)))}.
+              {(isSilent(failure) || failure.code === Code.Unavailable) && ' The change may still take effect.'}
+            </p>
+          )}
+          {request.option && offersOption && (
+            <label>
+              <input type="checkbox" checked={option} onChange={({ target }) => setOption(target.checked)} />
+              {request.option}
+            </label>
+          )}
+          <footer>
+            <button type="button" onClick={close}>
+              {isPending || failure ? 'Dismiss' : 'Cancel'}
+            </button>
+            <button className="primary" aria-disabled={isPending}>
+              {isPending ? 'Waiting…' : request.verb}
+            </button>
+          </footer>
+        </form>
       )}
-      {failure && (
-        <p className="notice" role="alert">
-          {sentence(visible(explain(failure)))}.
-          {(isSilent(failure) || failure.code === Code.Unavailable) && ' The change may still take effect.'}
-        </p>
-      )}
-      <footer>
-        <button onClick={() => dialog.current?.close()}>{isPending || failure ? 'Dismiss' : 'Cancel'}</button>
-        <button className="primary" aria-disabled={isPending} onClick={() => isPending || mutate()}>
-          {isPending ? 'Waiting…' : request.verb}
-        </button>
-      </footer>
     </dialog>
   );
 }
+
+const focus = (element: HTMLElement | null) => element?.focus();

@@ -1,15 +1,18 @@
 // The console's frame: the token form, the navigation, and the warnings that every view needs.
 
-import { Code } from '@connectrpc/connect';
+import { Code, type ConnectError } from '@connectrpc/connect';
 import { useEffect, useRef, type ComponentType } from 'react';
 
 import { Confirmations } from './Action';
 import { ACTIVITIES, ActivityView } from './ActivityView';
-import { admin, consistency, isSilent, proto, setToken, SLOW_INTERVAL_MS, token, usePoll, useRegions, useStatus } from './api';
+import { admin, consistency, isSilent, proto, setToken, SLOW_INTERVAL_MS, token, UNSCOPED, useClusterPoll, usePoll, useStatus } from './api';
 import { ClusterView } from './ClusterView';
 import { Heading, Summary } from './elements';
-import { sentence } from './format';
+import { sentence, words } from './format';
 import { ParticipantView } from './ParticipantView';
+import { ProjectBar } from './ProjectBar';
+import { ProjectsView, ProjectView } from './ProjectViews';
+import { Rights, rightsOf, useRights } from './rights';
 import { RoomsView, RoomView } from './RoomViews';
 import { Link, useRoute } from './route';
 import { TrackView } from './TrackView';
@@ -19,13 +22,27 @@ const SECTIONS: [string, Map<string, ComponentType>][] = [
   ['Cluster', new Map([['', ClusterView]])],
   ['Rooms', new Map(Object.entries({ rooms: RoomsView, room: RoomView, track: TrackView, participant: ParticipantView }))],
   ['Activity', new Map(ACTIVITIES.map(([view]) => [view, ActivityView]))],
+  ['Projects', new Map(Object.entries({ projects: ProjectsView, project: ProjectView }))],
 ];
 
 export function App() {
-  const { data, error } = useStatus('');
+  const { data, error } = usePoll(['access'], (call) => admin.getAccess({}, call), UNSCOPED);
+  if (error?.code === Code.Unauthenticated) return <TokenForm />;
+  return (
+    <Rights value={rightsOf(data)}>
+      <Frame access={data} accessError={error} />
+    </Rights>
+  );
+}
+
+function Frame({ access, accessError }: { access?: proto.GetAccessResponse; accessError?: ConnectError }) {
+  const { isOperator } = useRights();
+  const status = useStatus('');
+  const error = accessError ?? status.error;
   const others = useOtherConsoles();
-  const { view, region, room, identity, track } = useRoute();
-  const page = JSON.stringify([view, region, room, identity, track]);
+  const { view: named, project, region, room, identity, track } = useRoute();
+  const view = named || (isOperator ? '' : 'rooms');
+  const page = JSON.stringify([named, project, region, room, identity, track]);
   const main = useRef<HTMLElement>(null);
   const shown = useRef(page);
   useEffect(() => {
@@ -34,20 +51,23 @@ export function App() {
     scrollTo(0, 0);
     main.current?.focus({ preventScroll: true });
   }, [page]);
-  if (error?.code === Code.Unauthenticated) return <TokenForm />;
-  const View = SECTIONS.map(([, views]) => views.get(view)).find(Boolean);
+  const sections = SECTIONS.filter(([title]) => access && (isOperator || title !== 'Cluster'));
+  const View = sections.map(([, views]) => views.get(view)).find(Boolean);
   return (
     <>
       <header id="top">
         <strong>Flotilla</strong>
         <nav className="tabs" aria-label="Main">
-          {SECTIONS.map(([title, views]) => (
+          {sections.map(([title, views]) => (
             <Link key={title} to={[...views.keys()][0] ?? ''} aria-current={views.has(view)}>
               {title}
             </Link>
           ))}
         </nav>
-        <span className="soft detail">{data && `Served by node ${data.position?.node}`}</span>
+        <span className="soft detail">
+          {status.data && `Served by node ${status.data.position?.node}`}
+          {access && !isOperator && `${access.name}, ${words(proto.AdminRole[access.role])}`}
+        </span>
         {token() && <button onClick={() => setToken(null)}>Sign out</button>}
       </header>
       <main ref={main} tabIndex={-1}>
@@ -61,11 +81,12 @@ export function App() {
             ))}
           </Summary>
         )}
-        {data && view && <RegionBar />}
-        {data && (
+        {access && <ProjectBar key={project} view={view} />}
+        {access && view && <RegionBar names={access.regions} isFixed={view === 'projects' || view === 'project'} />}
+        {access && (
           <Confirmations key={page}>{View ? <View /> : <Heading title="This view does not exist" />}</Confirmations>
         )}
-        {!data && !error && <p className="empty">Loading…</p>}
+        {!access && !error && <p className="empty">Loading…</p>}
       </main>
     </>
   );
@@ -73,25 +94,25 @@ export function App() {
 
 /** Returns up to three other nodes whose admin address is their own, and not the default of every host. */
 function useOtherConsoles() {
-  const options = { region: '', intervalMs: SLOW_INTERVAL_MS };
-  const { nodes = [], position } = usePoll(['nodes'], (call) => admin.listNodes({ consistency }, call), options).data ?? {};
+  const options = { intervalMs: SLOW_INTERVAL_MS };
+  const { nodes = [], position } = useClusterPoll(['nodes'], (call) => admin.listNodes({ consistency }, call), options).data ?? {};
   const isUnique = ({ adminAddress }: proto.Node) => nodes.filter((node) => node.adminAddress === adminAddress).length === 1;
   return nodes.filter((node) => node.id !== position?.node && !node.unreachable && isUnique(node)).slice(0, 3);
 }
 
-/** Selects the region that answers, and warns if it has no quorum. */
-function RegionBar() {
+/** Selects the region that answers, and warns if it has no quorum. With `isFixed`, the page's own node answers. */
+function RegionBar({ names, isFixed }: { names: string[]; isFixed: boolean }) {
   const { view, parameters, region } = useRoute();
-  const regions = useRegions().data ?? [];
-  const status = useStatus(region).data;
+  const regions = names.map((name, index) => ({ name, own: index === 0 }));
+  const status = useStatus(isFixed ? '' : region).data;
   return (
     <>
-      {(regions.length > 1 || region) && (
+      {!isFixed && (regions.length > 1 || region) && (
         <nav className="tabs" aria-label="Region">
           <span className="soft">Region</span>
           {regions.map(({ name, own }) => (
             <Link key={name} to={view} query={{ ...parameters, region: name }} aria-current={region ? region === name : own}>
-              {name}
+              {name || 'of this node'}
             </Link>
           ))}
         </nav>

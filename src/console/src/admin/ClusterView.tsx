@@ -1,16 +1,16 @@
 // The first view: the cluster's health, and its regions with their nodes and Raft roles.
 
-import type { CallOptions } from '@connectrpc/connect';
+import { Code, type CallOptions, type ConnectError } from '@connectrpc/connect';
 import { useQueries } from '@tanstack/react-query';
 
 import { Panel } from '../parts/basics';
 import { nodeColour } from '../parts/model';
 import { Action } from './Action';
-import { admin, atNode, consistency, explain, loadStatus, poll, proto, useRegions, useStatus, type Polled } from './api';
+import { admin, atNode, consistency, explain, loadStatus, poll, proto, useFirstProjects, useRegions, useStatus, within, type Polled } from './api';
 import { Chip, Facts, Heading, Loaded, State, Summary, toneOf } from './elements';
 import { counted, number, sentence, sum, viewersOf, words } from './format';
 import { Table } from './List';
-import { Link } from './route';
+import { Link, useRoute } from './route';
 
 const LEADER_TIMEOUT_MS = 1000;
 /** The thresholds of `src/control/pressure.rs`, in percent. */
@@ -18,10 +18,13 @@ const FULL = 70;
 const OVERLOADED = 90;
 
 /** The calls are serial, because a browser opens only six connections to a port without TLS. */
-async function loadRegion(call: CallOptions) {
+async function loadRegion(project: string, region: string, call: CallOptions) {
   const status = await loadStatus(call);
   const { nodes } = await admin.listNodes({ consistency }, call);
-  const audience = await admin.listAudience({}, call);
+  const audience = await admin.listAudience({}, { ...call, ...within({ project, region }) }).catch((error: ConnectError) => {
+    // A missing project is no fault of the region.
+    if (error.code !== Code.NotFound) throw error;
+  });
   const [group] = status.groups;
   const leader = status.health === proto.Health.UNAVAILABLE ? undefined : group?.leader;
   // Only the leader knows the lag.
@@ -29,7 +32,7 @@ async function loadRegion(call: CallOptions) {
     leader && leader !== status.position?.node
       ? await admin.getStatus({}, { ...atNode(leader, call), timeoutMs: LEADER_TIMEOUT_MS }).catch(() => status)
       : status;
-  return { status, nodes, audience: audience.nodes, leader, group: ofLeader.groups[0] };
+  return { status, nodes, audience: audience?.nodes ?? [], leader, group: ofLeader.groups[0] };
 }
 
 type Report = Awaited<ReturnType<typeof loadRegion>>;
@@ -74,7 +77,9 @@ export function ClusterView() {
   const polled = useRegions();
   const isConnected = !useStatus('').error;
   const listed = polled.data ?? [];
-  const reports = useQueries({ queries: listed.map(({ name }) => poll(['region'], loadRegion, { region: name })) });
+  const { project } = useRoute();
+  const pollOf = (region: string) => poll(['region', project], (call) => loadRegion(project, region, call), { region });
+  const reports = useQueries({ queries: listed.map(({ name }) => pollOf(name)) });
   const regions = listed.map((region, index) => describeRegion(region, reports[index]?.data ?? {}));
   return (
     <>
@@ -108,6 +113,7 @@ function healthOf(regions: Region[]): string {
 
 function Health({ regions }: { regions: Region[] }) {
   const health = healthOf(regions);
+  const viewersLabel = useFirstProjects().length > 1 ? 'Viewers in this project' : 'Viewers';
   const nodes = regions.flatMap(({ nodes }) => nodes);
   const problems = regions.flatMap(({ region, problems }) =>
     problems.map((text) => {
@@ -129,7 +135,7 @@ function Health({ regions }: { regions: Region[] }) {
           Regions: number(regions.length),
           'Nodes up': `${nodes.filter(({ isDown, record }) => record && !isDown).length} of ${nodes.length}`,
           Participants: number(sum(nodes.map(({ record }) => record?.participants ?? 0))),
-          Viewers: number(sum(nodes.map(({ viewers }) => viewers))),
+          [viewersLabel]: number(sum(nodes.map(({ viewers }) => viewers))),
         }}
       />
     </Summary>
@@ -225,7 +231,7 @@ function NodeList({ regions }: { regions: Region[] }) {
 }
 
 function NodeAction({ id: node, region, state }: Node) {
-  const target = { subject: `node ${node}`, region };
+  const target = { subject: `node ${node}`, project: '', region };
   if (state === 'draining' || state === 'drained') {
     return (
       <Action verb="Resume" {...target} run={(call) => admin.resumeNode({ node }, call)}>

@@ -4,15 +4,16 @@ import type { CallOptions } from '@connectrpc/connect';
 import { useEffect, useState, type ReactNode } from 'react';
 
 import { Empty } from '../parts/basics';
-import { consistency, usePoll, type proto } from './api';
+import { consistency, usePoll, type proto, type Scope } from './api';
 import { Loaded, Unreachable } from './elements';
 import { number } from './format';
+import { useRights } from './rights';
 import { useRoute } from './route';
 
 export const PAGE_SIZE = 25;
 const TYPING_PAUSE_MS = 200;
 
-/** A title, a cell, and CSS classes: `number` aligns right, and `detail` hides the column on a phone. */
+/** A title, a cell, and CSS classes: `number` aligns right, and `detail` hides the column on a phone. A viewer gets no column `Action`. */
 export type Column<Row> = [title: string, cell: (row: Row) => ReactNode, className?: string];
 
 interface TableProps<Row> {
@@ -20,7 +21,9 @@ interface TableProps<Row> {
   keyOf: (row: Row) => string | bigint;
 }
 
-export function Table<Row>({ rows, columns, keyOf }: TableProps<Row> & { rows: Row[] }) {
+export function Table<Row>({ rows, columns: all, keyOf }: TableProps<Row> & { rows: Row[] }) {
+  const { mayModerate } = useRights();
+  const columns = all.filter(([title]) => mayModerate || title !== 'Action');
   return (
     <table>
       <thead>
@@ -125,10 +128,11 @@ interface ListProps<Response, Field extends keyof Response> extends TableProps<E
   /** The response's field with the entries. */
   field: Field;
   intervalMs?: number;
+  scope?: Scope;
 }
 
 export function List<Response extends PageResponse, Field extends keyof Response>(props: ListProps<Response, Field>) {
-  const { id, empty, method, field, intervalMs } = props;
+  const { id, empty, method, field, intervalMs, scope } = props;
   const rowsOf = (page: Response) => page[field] as EntryOf<Response[Field]>[];
   const { parameters, room } = useRoute();
   const search = parameters[id]?.trim() ?? '';
@@ -139,7 +143,7 @@ export function List<Response extends PageResponse, Field extends keyof Response
   const polled = usePoll(
     ['list', id, room, search, token],
     async (call) => ({ ...(await method({ room, consistency, page: { size: PAGE_SIZE, token, search } }, call)), token, search }),
-    { intervalMs },
+    { ...scope, intervalMs },
   );
   return (
     <SearchPanel {...props}>

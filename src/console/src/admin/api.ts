@@ -2,9 +2,10 @@
 
 import { Code, ConnectError, createClient, type CallOptions } from '@connectrpc/connect';
 import { createGrpcWebTransport } from '@connectrpc/connect-web';
-import { keepPreviousData, QueryClient, queryOptions, useQuery } from '@tanstack/react-query';
+import { QueryClient, queryOptions, useQuery } from '@tanstack/react-query';
 
 import { Admin, Consistency, Health, RegionStatus } from '../../generated/admin_pb';
+import { useRights } from './rights';
 import { useRoute } from './route';
 
 export * as proto from '../../generated/admin_pb';
@@ -55,19 +56,38 @@ export const queries = new QueryClient({
   defaultOptions: {
     // A browser that counts as offline still reaches a local node.
     queries: { networkMode: 'always', retry: false, gcTime: 0, staleTime: 500, structuralSharing: false },
-    mutations: { networkMode: 'always' },
+    // A response may have a secret.
+    mutations: { networkMode: 'always', gcTime: 0 },
   },
 });
 
-/** Lets a node of `region` answer. An empty name means the page's own node. */
-export const inRegion = (region: string): CallOptions => ({
-  headers: region ? { 'flotilla-region': encodeURIComponent(region) } : {},
-});
+/** What a call is about, and who answers. Each part defaults to that in the URL. */
+export interface Scope {
+  /** A name or an id. Empty for the token's own project, or else the default one. */
+  project?: string;
+  /** Empty for the page's own node. */
+  region?: string;
+}
 
-export const atNode = (node: bigint, call: CallOptions): CallOptions => ({
-  ...call,
-  headers: { 'flotilla-node': String(node) },
-});
+/** For calls that no node forwards, such as those that manage a project. */
+export const OWN_NODE = { region: '' };
+/** For calls that must also work while the URL names a missing project. */
+export const UNSCOPED = { project: '', region: '' };
+
+export function within({ project, region }: Scope): CallOptions {
+  const headers = new Headers();
+  // The node does not decode it. No character of a valid name changes.
+  if (project) headers.set('flotilla-project', encodeURI(project));
+  if (region) headers.set('flotilla-region', encodeURIComponent(region));
+  return { headers };
+}
+
+export function atNode(node: bigint, call: CallOptions): CallOptions {
+  const headers = new Headers(call.headers);
+  headers.delete('flotilla-region');
+  headers.set('flotilla-node', String(node));
+  return { ...call, headers };
+}
 
 /** The latest response, and the latest call's error. With both, `data` is out of date. */
 export interface Polled<T> {
@@ -75,22 +95,24 @@ export interface Polled<T> {
   error?: ConnectError;
 }
 
-export interface PollOptions {
-  /** Defaults to the region in the URL. */
-  region?: string;
+export interface PollOptions extends Scope {
   intervalMs?: number;
+  /** With `false`, there is no call and no response. */
+  enabled?: boolean;
 }
 
 type Load<T> = (call: CallOptions) => Promise<T>;
 
 /** Describes a repeated call. Its errors are values, so that a message stays while the next attempt runs. */
-export function poll<T>(key: string[], load: Load<T>, { region = '', intervalMs = POLL_INTERVAL_MS }: PollOptions) {
+export function poll<T>(key: string[], load: Load<T>, options: PollOptions) {
+  const { project = '', region = '', intervalMs = POLL_INTERVAL_MS, enabled } = options;
   return queryOptions({
-    queryKey: [region, ...key],
+    queryKey: [project, region, ...key],
+    enabled,
     refetchInterval: intervalMs,
     async queryFn({ signal, queryKey }): Promise<Polled<T>> {
       try {
-        return { data: await load({ ...inRegion(region), signal }) };
+        return { data: await load({ ...within(options), signal }) };
       } catch (thrown) {
         const error = ConnectError.from(thrown);
         const isVoid = error.code === Code.NotFound || error.code === Code.Unauthenticated;
@@ -102,8 +124,14 @@ export function poll<T>(key: string[], load: Load<T>, { region = '', intervalMs 
 
 /** Repeats `load` while the component is shown. `key` must have all of its arguments. */
 export function usePoll<T>(key: string[], load: Load<T>, options: PollOptions = {}): Polled<T> {
-  const { region } = useRoute();
-  return useQuery({ ...poll(key, load, { region, ...options }), placeholderData: keepPreviousData }).data ?? {};
+  const route = useRoute();
+  const { project = route.project, region = route.region, enabled = true } = options;
+  const { data } = useQuery({
+    ...poll(key, load, { ...options, project, region }),
+    // The former response stays while the next one loads, but never that of another project.
+    placeholderData: (former, query) => (query?.queryKey[0] === project ? former : undefined),
+  });
+  return (enabled && data) || {};
 }
 
 /** Asks twice before it reports a failure. An election is short, and a region's next node may answer. */
@@ -116,7 +144,11 @@ export async function loadStatus(call: CallOptions) {
   return admin.getStatus({}, call);
 }
 
-export const useStatus = (region: string) => usePoll(['status'], loadStatus, { region });
+/** Like `usePoll`, for a call that only an operator may make. Other callers get no response. */
+export const useClusterPoll = <T>(key: string[], load: Load<T>, options: PollOptions = {}) =>
+  usePoll(key, load, { ...UNSCOPED, ...options, enabled: useRights().isOperator });
+
+export const useStatus = (region: string) => useClusterPoll(['status'], loadStatus, { region });
 
 /** The regions that were not removed, starting with that of the page's own node. */
 export function useRegions() {
@@ -124,7 +156,15 @@ export function useRegions() {
     const { regions } = await admin.listRegions({ consistency }, call);
     return regions.filter(({ status }) => status !== RegionStatus.REMOVED);
   };
-  return usePoll(['regions'], load, { region: '' });
+  return useClusterPoll(['regions'], load);
+}
+
+export const useProject = () => usePoll(['project'], (call) => admin.getProject({}, call), { ...OWN_NODE, intervalMs: SLOW_INTERVAL_MS });
+
+/** The first two projects that the caller reaches. They tell whether it has a choice. */
+export function useFirstProjects() {
+  const load = (call: CallOptions) => admin.listProjects({ consistency, page: { size: 2 } }, call);
+  return usePoll(['first projects'], load, { ...UNSCOPED, intervalMs: SLOW_INTERVAL_MS }).data?.projects ?? [];
 }
 
 /** The audience nodes of one room, or of all rooms for an empty name. Absent while the node has not answered. */

@@ -43,7 +43,7 @@ export type Tone = 'good' | 'warning' | 'bad' | 'neutral';
 
 const STATES: [Tone, RegExp][] = [
   ['good', /^(healthy|serving|active|running|publishing|available|good|live)$/],
-  ['warning', /^(degraded|draining|drained|pending|offered|detached|buffering|starting|ending|queued|full|limit reached)$/],
+  ['warning', /^(degraded|draining|drained|pending|offered|detached|buffering|starting|ending|queued|full|suspended|limit reached)$/],
   ['bad', /^(no quorum|unreachable|lost|failed|error|aborted|refused|bad.*)$/],
 ];
 

@@ -9,7 +9,7 @@ function subscribe(notify: () => void) {
   return () => removeEventListener('hashchange', notify);
 }
 
-function hashOf(view: string, parameters: Parameters): string {
+export function hashOf(view: string, parameters: Parameters): string {
   const query = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)));
   return `#/${view}${query && '?'}${query}`;
 }
@@ -17,13 +17,14 @@ function hashOf(view: string, parameters: Parameters): string {
 export function useRoute() {
   const [, view = '', query] = /^#\/([^?]*)\??(.*)/.exec(useSyncExternalStore(subscribe, () => location.hash)) ?? [];
   const parameters: Parameters = Object.fromEntries(new URLSearchParams(query));
-  const { region = '', room = '', identity = '', track = '' } = parameters;
+  const { project = '', region = '', room = '', identity = '', track = '' } = parameters;
   /** Changes one parameter, without a new entry in the browser's history. */
   const set = (name: string, value: string) => location.replace(hashOf(view, { ...parameters, [name]: value }));
-  return { view, parameters, region, room, identity, track, set };
+  return { view, parameters, project, region, room, identity, track, set };
 }
 
-/** A link to a view. It keeps the region, unless `query` has one. */
+/** A link to a view. It keeps the project and the region, unless `query` has them. */
 export function Link({ to, query, ...rest }: { to: string; query?: Parameters } & AnchorHTMLAttributes<HTMLElement>) {
-  return <a href={hashOf(to, { region: useRoute().region, ...query })} {...rest} />;
+  const { project, region } = useRoute();
+  return <a href={hashOf(to, { project, region, ...query })} {...rest} />;
 }

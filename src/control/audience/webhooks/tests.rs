@@ -23,6 +23,7 @@ impl Pair {
         let mut world = World::new();
         let webhook = Webhook {
             receiver: Receiver {
+                project: None,
                 url: "http://backend/".to_owned(),
                 api_key: String::new(),
             },
@@ -87,7 +88,7 @@ fn post_all(webhooks: &mut ViewerWebhooks) -> Vec<String> {
     for (receiver, queue) in &webhooks.outbox().queues.clone() {
         for (number, event) in &queue.events {
             let (_, notice) = event.content().expect("is well-formed");
-            let (_, viewer) = event.room.as_str().split_once('/').expect("names a viewer");
+            let (_, viewer) = event.room.key().split_once('/').expect("names a viewer");
             posted.push(format!("{} {viewer}", notice.name()));
             webhooks.confirm(receiver, *number);
         }

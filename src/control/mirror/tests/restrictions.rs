@@ -123,6 +123,7 @@ fn backup_region_keeps_a_deletion_and_ends_the_room_of_a_restored_holder() {
 #[test]
 fn region_that_returns_after_months_undoes_no_deletion_and_no_removal() {
     let trunk = Value::Opaque {
+        project: None,
         key: EntryKind::InboundTrunk.key("ST_1".into()),
         name: String::new(),
         sealed: Sealed::default(),

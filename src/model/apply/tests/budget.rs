@@ -12,11 +12,14 @@ use crate::size;
 const LARGE: usize = 64_000;
 
 fn bytes(replica: &Replica) -> usize {
-    size::after_change(0, &State::default(), &replica.state)
+    let mut sizes = size::Sizes::default();
+    sizes.update(&State::default(), &replica.state);
+    sizes.total
 }
 
 fn trunk(size: usize) -> Value {
     Value::Opaque {
+        project: None,
         key: EntryKind::InboundTrunk.key("ST_1".into()),
         name: String::new(),
         sealed: Sealed(vec![0; size]),

@@ -52,7 +52,7 @@ fn joins() -> impl Strategy<Value = Command> {
     );
     (target, options).prop_map(|((room, identity, sid, home), options)| {
         let (permission, auto_subscribe, may_create, max_participants, issued) = options;
-        let mut join = join_of(room.as_str(), identity.as_str(), home.0);
+        let mut join = join_of(room.name(), identity.as_str(), home.0);
         join.sid = sid;
         join.permission = permission;
         join.auto_subscribe = auto_subscribe;
@@ -223,8 +223,8 @@ fn of_nodes_and_rooms() -> impl Strategy<Value = Command> {
             |(node, boot, returns, cause)| Command::NodeLost { node, boot, returns: Some(returns), cause }
         ),
         2 => (homes(), boot()).prop_map(|(node, boot)| Command::NodeReturns { node, boot }),
-        1 => rooms().prop_map(|room| Command::CreateRoom(create(room.as_str()))),
-        1 => (rooms(), 0u64..3, 0u64..3).prop_map(|(room, empty, left)| Command::PutRoom { create: create(room.as_str()), options: RoomOptions {
+        1 => rooms().prop_map(|room| Command::CreateRoom(create(room.name()))),
+        1 => (rooms(), 0u64..3, 0u64..3).prop_map(|(room, empty, left)| Command::PutRoom { create: create(room.name()), options: RoomOptions {
                 empty_timeout_ms: empty * 10_000,
                 departure_timeout_ms: left * 10_000,
                 ..RoomOptions::default()
@@ -422,7 +422,7 @@ proptest! {
     fn random_commands_keep_replicas_identical_and_preserve_invariants(entries in entries()) {
         let mut one = start();
         let mut other = start();
-        let mut bytes = 0;
+        let mut sizes = crate::size::Sizes::default();
         for entry in &entries {
             let before = one.clone();
             let known = one.requests.cached(entry.request).is_some();
@@ -431,8 +431,10 @@ proptest! {
             prop_assert_eq!(&decoded, entry);
             prop_assert_eq!(&applied, &other.apply(&decoded));
             check_invariants(&one);
-            bytes = crate::size::after_change(bytes, &before, &one);
-            prop_assert_eq!(bytes, crate::size::after_change(0, &State::default(), &one));
+            sizes.update(&before, &one);
+            let mut whole = crate::size::Sizes::default();
+            whole.update(&State::default(), &one);
+            prop_assert_eq!(&sizes, &whole);
             check_versions(&before, &one, entry, &applied);
             if let Some(reply) = before.reply_if_noop(&entry.command)
                 && !known

@@ -248,7 +248,7 @@ fn full_webhook_buffer_drops_the_oldest_events_of_the_receiver_with_the_largest_
         .get(&webhook("dead").receiver)
         .and_then(|queue| queue.events.values().next());
     assert_eq!(
-        (outbox.dropped, oldest.map(|event| event.room.as_str())),
+        (outbox.dropped, oldest.map(|event| event.room.name())),
         (7, Some("7"))
     );
     assert_eq!(queued(&replica.state, "room"), before);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use flotilla_model::State;
 use flotilla_model::agent::{Dispatch, Job, JobPhase};
 use flotilla_model::catalog::{EntryKind, Value};
-use flotilla_model::id::{DispatchId, RoomName};
+use flotilla_model::id::{DispatchId, ProjectId, RoomName};
 use flotilla_model::ingress::Ingress;
 use flotilla_model::operation::{Operation, OperationKind, Stage};
 use flotilla_signal::api::egress::recording::machine_of;
@@ -35,11 +35,12 @@ impl AdminService {
 
     pub(super) async fn agent_workers(
         &self,
-        request: &proto::ListRequest,
+        (project, request): (ProjectId, proto::ListRequest),
     ) -> Result<proto::ListAgentWorkersResponse, Status> {
-        let (pager, state, position) = self.begin_list(request).await?;
+        let (pager, state, position) = self.begin_list(&request).await?;
         let workers = state.agents.workers.iter().filter(|(id, worker)| {
-            pager.is_after(&[id.as_str()])
+            worker.pool.project == project.stored()
+                && pager.is_after(&[id.as_str()])
                 && pager.matches(&[
                     id.as_str(),
                     &worker.pool.agent_name,
@@ -71,10 +72,10 @@ impl AdminService {
 
     pub(super) async fn agent_jobs(
         &self,
-        request: &proto::ListRequest,
+        (project, request): (ProjectId, proto::ListRequest),
     ) -> Result<proto::ListAgentJobsResponse, Status> {
-        let (pager, state, position) = self.begin_list(request).await?;
-        let jobs = state.rooms.values().flat_map(|room| {
+        let (pager, state, position) = self.begin_list(&request).await?;
+        let jobs = state.rooms_in(&project).flat_map(|room| {
             room.services
                 .dispatches
                 .iter()
@@ -106,18 +107,18 @@ impl AdminService {
 
     pub(super) async fn ingresses(
         &self,
-        request: &proto::ListRequest,
+        (project, request): (ProjectId, proto::ListRequest),
     ) -> Result<proto::ListIngressesResponse, Status> {
-        let (pager, state, position) = self.begin_list(request).await?;
+        let (pager, state, position) = self.begin_list(&request).await?;
         let all = state
-            .values_of(EntryKind::Ingress)
+            .values_in(&project, EntryKind::Ingress)
             .filter_map(Value::ingress);
         let listed = all.filter(|Ingress { id, settings, .. }| {
             pager.is_after(&[id.as_str()])
                 && pager.matches(&[
                     id.as_str(),
                     &settings.name,
-                    settings.room.as_str(),
+                    settings.room.name(),
                     settings.identity.as_str(),
                 ])
         });
@@ -136,15 +137,16 @@ impl AdminService {
 
     pub(super) async fn egresses(
         &self,
-        request: &proto::ListRequest,
+        (project, request): (ProjectId, proto::ListRequest),
     ) -> Result<proto::ListEgressesResponse, Status> {
-        let (pager, state, position) = self.begin_list(request).await?;
+        let (pager, state, position) = self.begin_list(&request).await?;
         let operations = state.operations();
         let mut listed: Vec<_> = operations
             .values()
             .filter(|one| {
                 one.kind == OperationKind::Egress
-                    && pager.matches(&[one.id.as_str(), one.room.as_str()])
+                    && one.room.is_in(&project)
+                    && pager.matches(&[one.id.as_str(), one.room.name()])
             })
             .collect();
         let rank = |one: &Operation| {
@@ -173,7 +175,7 @@ impl AdminService {
 /// Describes the jobs of a dispatch, or the dispatch itself while a named agent has no job.
 fn jobs_of(room: &RoomName, id: &DispatchId, dispatch: &Dispatch) -> Vec<proto::AgentJob> {
     let waiting = proto::AgentJob {
-        room: room.to_string(),
+        room: room.name().to_owned(),
         dispatch: id.to_string(),
         agent_name: dispatch.request.agent_name.clone(),
         status: "pending".to_owned(),
@@ -215,7 +217,7 @@ fn describe_ingress(state: &State, cipher: &Cipher, one: &Ingress) -> proto::Ing
     let plain = proto::Ingress {
         id: one.id.to_string(),
         name: settings.name.clone(),
-        room: settings.room.to_string(),
+        room: settings.room.name().to_owned(),
         identity: settings.identity.to_string(),
         holders: state
             .missing_holders(&settings.room)
@@ -289,7 +291,7 @@ fn describe_egress(one: &Operation) -> proto::Egress {
         .chain(info.segment_results.iter().map(|segments| segments.size));
     proto::Egress {
         id: one.id.to_string(),
-        room: one.room.to_string(),
+        room: one.room.name().to_owned(),
         kind: kind.to_owned(),
         status: status.to_lowercase(),
         error: shorten_urls(&info.error),

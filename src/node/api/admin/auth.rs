@@ -6,15 +6,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use flotilla_model::id::EntryId;
 use flotilla_model::rate::RateLimiter;
 use flotilla_net::tcp::limiter::host_of;
 use flotilla_net::tcp::stream::Caller;
+use flotilla_raft::Group;
 use sha2::{Digest as _, Sha256};
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 use tracing::warn;
 
+use super::access::Access;
 use super::{AdminAccess, TokenFile};
 use crate::telemetry::Counters;
 
@@ -24,6 +27,10 @@ const GUESSES_MAX: u32 = 10;
 /// Maximum number of hosts with their own limit. All further ones share one.
 const HOSTS_MAX: usize = 1024;
 const OTHER_HOSTS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
+const WRONG: &str = "this is not the node's admin token";
+/// The beginning of each named token.
+pub const NAMED_PREFIX: &str = "flotilla_admin_";
 
 /// The wrong tokens of one host.
 struct Guesses {
@@ -41,6 +48,8 @@ pub(super) struct TokenInterceptor {
     generated: Option<(String, TokenFile)>,
     guesses: Arc<Mutex<HashMap<IpAddr, Guesses>>>,
     refused: Counters,
+    /// Has the named tokens. `None` while the node starts.
+    group: Option<Group>,
 }
 
 impl TokenInterceptor {
@@ -51,12 +60,34 @@ impl TokenInterceptor {
             generated: access.token.clone().zip(access.token_file.clone()),
             guesses: Arc::default(),
             refused,
+            group: None,
         }
+    }
+
+    /// Also accepts the named tokens in the state of `group`.
+    pub(super) fn with_named(self, group: Group) -> Self {
+        let group = Some(group);
+        Self { group, ..self }
+    }
+
+    /// Such a token is too long to guess, so no limit applies to it.
+    fn named(&self, given: Option<&str>) -> Option<Access> {
+        let state = self.group.as_ref()?.state();
+        state
+            .admin_token(hash_of(given?))
+            .cloned()
+            .map(Access::Named)
     }
 
     fn check(&self, now: Instant, caller: IpAddr, given: Option<&str>) -> Result<(), Status> {
         let Some(expected) = &self.token else {
-            return Ok(());
+            // A deleted token must not gain the rights of a caller without any.
+            return match given {
+                Some(given) if given.starts_with(NAMED_PREFIX) => {
+                    Err(Status::unauthenticated(WRONG))
+                }
+                _ => Ok(()),
+            };
         };
         let given = digest(given.ok_or_else(|| {
             Status::unauthenticated(
@@ -96,22 +127,30 @@ impl TokenInterceptor {
             guesses.recent.push_front(given);
             guesses.recent.truncate(GUESSES_MAX as usize);
         }
-        Err(Status::unauthenticated(
-            "this is not the node's admin token",
-        ))
+        Err(Status::unauthenticated(WRONG))
     }
 }
 
 impl Interceptor for TokenInterceptor {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        let given = bearer(request.metadata());
+        if self.group.is_none() && given.is_some_and(|given| given.starts_with(NAMED_PREFIX)) {
+            return Err(super::Starting(crate::api::health::STARTING.to_owned()).into());
+        }
+        let named = self.named(given);
         let caller = Caller::of(request.extensions()).map_or(OTHER_HOSTS, |one| one.address().ip());
-        if let Err(mut refusal) = self.check(Instant::now(), caller, bearer(request.metadata())) {
+        if named.is_none()
+            && let Err(mut refusal) = self.check(Instant::now(), caller, bearer(request.metadata()))
+        {
             if let Some((token, file)) = &self.generated {
                 file.add_to(&mut refusal, token, request.metadata());
             }
             return Err(refusal);
         }
         admit(&request);
+        request
+            .extensions_mut()
+            .insert(named.unwrap_or(Access::Root));
         Ok(request)
     }
 }
@@ -126,6 +165,11 @@ fn admit(request: &Request<()>) {
 
 fn digest(token: &str) -> [u8; 32] {
     Sha256::digest(token.as_bytes()).into()
+}
+
+/// Returns the id under which the catalog has a named token.
+pub(super) fn hash_of(token: &str) -> EntryId {
+    EntryId(digest(token).map(|byte| format!("{byte:02x}")).concat())
 }
 
 fn bearer(metadata: &MetadataMap) -> Option<&str> {

@@ -5,14 +5,14 @@ use std::time::Duration;
 use flotilla_control::drain;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Rejection, Reply};
-use flotilla_model::id::{Identity, NodeId, RoomName, UnixMillis};
+use flotilla_model::id::{Identity, NodeId, ProjectId, UnixMillis};
 use flotilla_model::participant::LeaveReason;
 use flotilla_raft::{Member, Position, ProposeError, Status as GroupView};
 use tonic::Status;
 use tracing::info;
 
 use super::read::log_id;
-use super::service::{AdminService, required};
+use super::service::{AdminService, required, required_room};
 use super::{error, proto};
 use crate::executor::{Durability, ExecuteError, Executor};
 use crate::proposal::new_request;
@@ -192,9 +192,9 @@ impl AdminService {
 
     pub(super) async fn end_room(
         &self,
-        request: proto::CloseRoomRequest,
+        (project, request): (ProjectId, proto::CloseRoomRequest),
     ) -> Result<proto::CloseRoomResponse, Status> {
-        let room = RoomName::from(required("room", &request.room)?);
+        let room = required_room(&project, &request.room)?;
         let reply = self
             .execute(Command::DeleteRoom { room: room.clone() })
             .await?;
@@ -207,9 +207,9 @@ impl AdminService {
 
     pub(super) async fn evict_participant(
         &self,
-        request: proto::RemoveParticipantRequest,
+        (project, request): (ProjectId, proto::RemoveParticipantRequest),
     ) -> Result<proto::RemoveParticipantResponse, Status> {
-        let room = RoomName::from(required("room", &request.room)?);
+        let room = required_room(&project, &request.room)?;
         let identity = Identity::from(required("identity", &request.identity)?);
         let leave = Command::Leave {
             room: room.clone(),
@@ -243,9 +243,9 @@ impl AdminService {
 
     pub(super) async fn mute(
         &self,
-        request: &proto::MuteTrackRequest,
+        (project, request): (ProjectId, proto::MuteTrackRequest),
     ) -> Result<proto::MuteTrackResponse, Status> {
-        let room = RoomName::from(required("room", &request.room)?);
+        let room = required_room(&project, &request.room)?;
         let identity = Identity::from(required("identity", &request.identity)?);
         let state = self.context.group.state();
         let publisher = state
@@ -255,20 +255,21 @@ impl AdminService {
         // An encoder can neither mute nor unmute itself.
         let is_encoder =
             publisher.is_some_and(|one| !one.has_signalling() || one.ingress.is_some());
-        if request.unmute && !is_encoder && !self.context.may_unmute {
+        let may_unmute = state.project(&project).and_then(|own| own.remote_unmute);
+        if request.unmute && !is_encoder && !may_unmute.unwrap_or(self.context.may_unmute) {
             return Err(Status::failed_precondition(
                 "only its publisher may unmute this track, unless room.enable_remote_unmute is set",
             ));
         }
         let command = Command::SetTrackMuted {
-            room,
+            room: room.clone(),
             identity,
             track: required("track", &request.track)?.into(),
             muted: !request.unmute,
         };
         let reply = self.execute(command).await?;
         info!(
-            room = request.room,
+            %room,
             identity = request.identity,
             track = request.track,
             muted = !request.unmute,

@@ -21,7 +21,7 @@ const EVENT_ROUTES_MAX: usize = 1000;
 pub(super) fn takeover(takeover: &TakeoverRecord) -> proto::Takeover {
     proto::Takeover {
         number: takeover.number,
-        room: takeover.room.to_string(),
+        room: takeover.room.name().to_owned(),
         sid: takeover.sid.to_string(),
         identity: takeover.identity.to_string(),
         cause: takeover.cause.name().to_owned(),
@@ -95,7 +95,7 @@ pub(super) fn room(state: &State, room: &Room) -> proto::Room {
         .map(std::collections::BTreeSet::len)
         .sum();
     proto::Room {
-        name: room.name.to_string(),
+        name: room.name.name().to_owned(),
         holders,
         copies,
         sid: room.sid.to_string(),
@@ -228,7 +228,7 @@ pub(super) fn routes(
     let route = |route: &Route| proto::Route {
         from_region: region(route.from),
         to_region: region(route.to),
-        room: room.name.to_string(),
+        room: room.name.name().to_owned(),
         track: sid.to_string(),
         publisher: publisher.identity.to_string(),
         kind: kind(track.kind).into(),
@@ -259,7 +259,11 @@ pub(super) fn event(event: &Event, state: &State) -> Option<proto::Event> {
             change,
         } => {
             let room = state.rooms.get(name).map(|room| &**room);
-            (name.to_string(), *version, room_event(state, change, room)?)
+            (
+                name.name().to_owned(),
+                *version,
+                room_event(state, change, room)?,
+            )
         }
     };
     Some(proto::Event {

@@ -49,9 +49,12 @@ fn of_rejection(rejection: &Rejection) -> Code {
             Code::FailedPrecondition
         }
         Rejection::ConcurrentChange => Code::Aborted,
-        Rejection::TrackExists | Rejection::ParticipantExists => Code::AlreadyExists,
+        Rejection::TrackExists | Rejection::ParticipantExists | Rejection::EntryExists(_) => {
+            Code::AlreadyExists
+        }
         Rejection::RoomFull
         | Rejection::StateFull(_)
+        | Rejection::ProjectLimit(_)
         | Rejection::LimitExceeded(_)
         | Rejection::AudienceOnly => Code::ResourceExhausted,
         Rejection::NotPermitted(_) | Rejection::TokenRevoked => Code::PermissionDenied,

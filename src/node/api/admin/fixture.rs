@@ -90,6 +90,7 @@ impl Port {
             backup_source: Default::default(),
             keyring: crate::keyring::Keyring::of_cluster("secret".into()),
             keys: Default::default(),
+            late: Default::default(),
             cipher: crate::secret::Secrets::from("secret").credentials(None),
             relay_health: Default::default(),
             stats: crate::stats::Stats::new(group.clone(), mesh.clone()),

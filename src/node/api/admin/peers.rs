@@ -20,6 +20,7 @@ use tonic::Status;
 use tower_service::Service as _;
 use tracing::{Instrument as _, info_span};
 
+use super::access::{Access, PROJECT, may_be_forwarded, method_of};
 use super::proto::admin_client::AdminClient;
 use super::service::AdminService;
 use super::{AdminContext, methods};
@@ -33,15 +34,6 @@ const NODE: &str = "flotilla-node";
 const REGION: &str = "flotilla-region";
 /// The metadata key with the address of a forwarded call's client. Only the cluster port reads it.
 const CALLER: &str = "flotilla-caller";
-/// The changes that a node accepts from another. Backups and changes of the Raft group need a region's own admin port.
-const FORWARDED_CHANGES: [&str; 6] = [
-    "CloseRoom",
-    "DrainNode",
-    "MuteTrack",
-    "RemoveParticipant",
-    "ResendWebhooks",
-    "ResumeNode",
-];
 /// Timeout for a forwarded call. It exceeds those of a commit and of a call to all nodes.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for one node's part of a list.
@@ -54,11 +46,8 @@ pub fn routes_for_peers(context: AdminContext) -> Router {
 }
 
 async fn check(State(own): State<NodeId>, request: Request, next: Next) -> Response {
-    let method = request.uri().path().rsplit('/').next().unwrap_or_default();
-    if !(method.starts_with("Get")
-        || method.starts_with("List")
-        || FORWARDED_CHANGES.contains(&method))
-    {
+    let method = method_of(&request);
+    if !may_be_forwarded(method) {
         return Status::permission_denied(format!(
             "{method} cannot be forwarded: call the admin port of node {own}"
         ))
@@ -90,7 +79,12 @@ pub(super) async fn forward(
     next: Next,
 ) -> Response {
     let caller = Caller::of(request.extensions()).map(|caller| caller.address().to_string());
-    let caller = caller.unwrap_or_default();
+    let caller = match request.extensions().get() {
+        Some(Access::Named(token)) => {
+            format!("token {} from {}", token.name, caller.unwrap_or_default())
+        }
+        _ => caller.unwrap_or_default(),
+    };
     let node = match target(&remote, request.headers()) {
         Ok(node) if node == remote.mesh.own_id() => return run_for(&caller, request, next).await,
         Ok(node) => node,
@@ -102,6 +96,9 @@ pub(super) async fn forward(
     call.headers_mut()
         .insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     call.headers_mut().insert(NODE, node.0.into());
+    if let Some(project) = request.headers().get(PROJECT) {
+        call.headers_mut().insert(PROJECT, project.clone());
+    }
     if let Ok(caller) = format!("{caller} at node {}", remote.mesh.own_id()).parse() {
         call.headers_mut().insert(CALLER, caller);
     }

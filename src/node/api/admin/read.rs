@@ -9,14 +9,14 @@ use flotilla_control::backup_region;
 use flotilla_control::pressure::{MAX, Pressure};
 use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::encoding::state_hash;
-use flotilla_model::id::{Identity, NodeId, Region, RoomName};
+use flotilla_model::id::{Identity, NodeId, ProjectId, Region, RoomName};
 use flotilla_model::room::Room;
 use flotilla_raft::{Applied, Change, MemberStatus, Position, Role, Status as GroupView};
 use tonic::Status;
 
 use super::page::Pager;
 use super::relay_stats::LiveRelayStats;
-use super::service::{AdminService, required};
+use super::service::{AdminService, required_room};
 use super::{convert, proto};
 use crate::api::health::{REMOVED, was_removed};
 use crate::mesh::proto::PathInUse;
@@ -140,21 +140,21 @@ impl AdminService {
 
     pub(super) async fn rooms(
         &self,
-        request: proto::ListRoomsRequest,
+        (project, request): (ProjectId, proto::ListRoomsRequest),
     ) -> Result<proto::ListRoomsResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
         let identity = Identity(request.page.unwrap_or_default().search);
         let matching = || {
-            applied.state.rooms.values().filter(|room| {
-                pager.matches(&[room.name.as_str(), room.sid.as_str()])
+            applied.state.rooms_in(&project).filter(|room| {
+                pager.matches(&[room.name.name(), room.sid.as_str()])
                     || room.participants.contains_key(&identity)
             })
         };
-        let rooms = matching().filter(|room| pager.is_after(&[room.name.as_str()]));
+        let rooms = matching().filter(|room| pager.is_after(&[room.name.name()]));
         let (rooms, next_page_token) = pager.take(rooms.map(|room| {
             (
-                vec![room.name.to_string()],
+                vec![room.name.name().to_owned()],
                 convert::room(&applied.state, room),
             )
         }));
@@ -168,9 +168,9 @@ impl AdminService {
 
     pub(super) async fn room(
         &self,
-        request: proto::GetRoomRequest,
+        (project, request): (ProjectId, proto::GetRoomRequest),
     ) -> Result<proto::GetRoomResponse, Status> {
-        let name = required("room", &request.room)?;
+        let name = &required_room(&project, &request.room)?;
         let applied = self.applied(request.consistency).await?;
         Ok(proto::GetRoomResponse {
             position: self.position(&applied),
@@ -180,9 +180,9 @@ impl AdminService {
 
     pub(super) async fn participants(
         &self,
-        request: proto::ListParticipantsRequest,
+        (project, request): (ProjectId, proto::ListParticipantsRequest),
     ) -> Result<proto::ListParticipantsResponse, Status> {
-        let name = required("room", &request.room)?;
+        let name = &required_room(&project, &request.room)?;
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
         let room = find(&applied, name)?;
@@ -221,9 +221,9 @@ impl AdminService {
 
     pub(super) async fn tracks(
         &self,
-        request: proto::ListTracksRequest,
+        (project, request): (ProjectId, proto::ListTracksRequest),
     ) -> Result<proto::ListTracksResponse, Status> {
-        let name = required("room", &request.room)?;
+        let name = &required_room(&project, &request.room)?;
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
         let room = find(&applied, name)?;
@@ -247,11 +247,15 @@ impl AdminService {
         })
     }
 
-    pub(super) fn audience(&self, only: &str) -> proto::ListAudienceResponse {
+    pub(super) fn audience(
+        &self,
+        (project, request): (ProjectId, proto::ListAudienceRequest),
+    ) -> proto::ListAudienceResponse {
         let state = self.context.group.state();
         let hub = &self.context.hub;
         let names = hub.with_rooms(|rooms, _| rooms.viewer_counts()).into_keys();
-        let names = names.filter(|name| only.is_empty() || name.as_str() == only);
+        let names = names
+            .filter(|name| name.is_in(&project) && ["", name.name()].contains(&&*request.room));
         let mut nodes = Vec::new();
         for room in names.filter_map(|name| state.rooms.get(&name)) {
             let mut counts = hub.with_rooms(|rooms, _| rooms.viewers_by_node(&room.name));
@@ -264,7 +268,7 @@ impl AdminService {
                 viewers.resize(node.relay_addresses.len(), 0);
                 let region = state.regions.own.as_ref().map(|_| node.region.to_string());
                 nodes.push(proto::AudienceNode {
-                    room: room.name.to_string(),
+                    room: room.name.name().to_owned(),
                     node: node.id.0,
                     region: region.unwrap_or_default(),
                     viewers,
@@ -276,14 +280,14 @@ impl AdminService {
 
     pub(super) async fn routes(
         &self,
-        request: proto::ListRoutesRequest,
+        (project, request): (ProjectId, proto::ListRoutesRequest),
     ) -> Result<proto::ListRoutesResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
         let (rooms, room_version): (Vec<&Arc<Room>>, u64) = if request.room.is_empty() {
-            (applied.state.rooms.values().collect(), 0)
+            (applied.state.rooms_in(&project).collect(), 0)
         } else {
-            let room = find(&applied, &request.room)?;
+            let room = find(&applied, &RoomName::new(&project, &request.room))?;
             (vec![room], room.version.0)
         };
         let live = self.live().await;
@@ -370,15 +374,16 @@ fn as_of(change: &Change, index: u64) -> Applied {
     }
 }
 
-pub(super) fn find<'a>(applied: &'a Applied, name: &str) -> Result<&'a Arc<Room>, Status> {
-    let room = applied.state.rooms.get(&RoomName::from(name));
+pub(super) fn find<'a>(applied: &'a Applied, name: &RoomName) -> Result<&'a Arc<Room>, Status> {
+    let room = applied.state.rooms.get(name);
     room.ok_or_else(|| {
         let holders: Vec<_> = applied
             .state
-            .missing_holders(&name.into())
+            .missing_holders(name)
             .into_iter()
             .map(Region::as_str)
             .collect();
+        let name = name.name();
         Status::not_found(if holders.is_empty() {
             format!("room {name:?} does not exist")
         } else {

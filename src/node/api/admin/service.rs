@@ -1,10 +1,12 @@
 //! The gRPC methods of the admin service. Each delegates to a sibling module.
 
+use flotilla_model::id::{ProjectId, RoomName};
 use flotilla_raft::Applied;
 use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
+use super::access::{Access, scoped};
 use super::proto::admin_server::Admin;
 use super::stream::{Changes, Streams};
 use super::{AdminContext, error, proto};
@@ -77,6 +79,11 @@ pub(super) fn required<'a>(what: &str, value: &'a str) -> Result<&'a str, Status
     Ok(value)
 }
 
+/// Returns the room that a request must name.
+pub(super) fn required_room(project: &ProjectId, name: &str) -> Result<RoomName, Status> {
+    Ok(RoomName::new(project, required("room", name)?))
+}
+
 #[tonic::async_trait]
 impl Admin for AdminService {
     type WatchStream = Changes;
@@ -131,30 +138,28 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::ListRoomsRequest>,
     ) -> Result<Response<proto::ListRoomsResponse>, Status> {
-        self.rooms(request.into_inner()).await.map(Response::new)
+        self.rooms(scoped(request)).await.map(Response::new)
     }
 
     async fn get_room(
         &self,
         request: Request<proto::GetRoomRequest>,
     ) -> Result<Response<proto::GetRoomResponse>, Status> {
-        self.room(request.into_inner()).await.map(Response::new)
+        self.room(scoped(request)).await.map(Response::new)
     }
 
     async fn list_participants(
         &self,
         request: Request<proto::ListParticipantsRequest>,
     ) -> Result<Response<proto::ListParticipantsResponse>, Status> {
-        self.participants(request.into_inner())
-            .await
-            .map(Response::new)
+        self.participants(scoped(request)).await.map(Response::new)
     }
 
     async fn get_participant_stats(
         &self,
         request: Request<proto::GetParticipantStatsRequest>,
     ) -> Result<Response<proto::GetParticipantStatsResponse>, Status> {
-        self.participant_stats(request.get_ref())
+        self.participant_stats(scoped(request))
             .await
             .map(Response::new)
     }
@@ -170,21 +175,21 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::ListTracksRequest>,
     ) -> Result<Response<proto::ListTracksResponse>, Status> {
-        self.tracks(request.into_inner()).await.map(Response::new)
+        self.tracks(scoped(request)).await.map(Response::new)
     }
 
     async fn list_audience(
         &self,
         request: Request<proto::ListAudienceRequest>,
     ) -> Result<Response<proto::ListAudienceResponse>, Status> {
-        Ok(Response::new(self.audience(&request.into_inner().room)))
+        Ok(Response::new(self.audience(scoped(request))))
     }
 
     async fn list_routes(
         &self,
         request: Request<proto::ListRoutesRequest>,
     ) -> Result<Response<proto::ListRoutesResponse>, Status> {
-        self.routes(request.into_inner()).await.map(Response::new)
+        self.routes(scoped(request)).await.map(Response::new)
     }
 
     async fn get_state_hash(
@@ -200,28 +205,28 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::ListTakeoversRequest>,
     ) -> Result<Response<proto::ListTakeoversResponse>, Status> {
-        self.takeovers(&request.into_inner()).map(Response::new)
+        self.takeovers(scoped(request)).map(Response::new)
     }
 
     async fn list_viewers(
         &self,
         request: Request<proto::ListViewersRequest>,
     ) -> Result<Response<proto::ListViewersResponse>, Status> {
-        self.viewers(request.get_ref()).await.map(Response::new)
+        self.viewers(scoped(request)).await.map(Response::new)
     }
 
     async fn get_participant(
         &self,
         request: Request<proto::GetParticipantRequest>,
     ) -> Result<Response<proto::GetParticipantResponse>, Status> {
-        self.participant(request.get_ref()).await.map(Response::new)
+        self.participant(scoped(request)).await.map(Response::new)
     }
 
     async fn list_recent_takeovers(
         &self,
         request: Request<proto::ListRecentTakeoversRequest>,
     ) -> Result<Response<proto::ListRecentTakeoversResponse>, Status> {
-        self.recent_takeovers(request.get_ref())
+        self.recent_takeovers(scoped(request))
             .await
             .map(Response::new)
     }
@@ -230,51 +235,49 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::ListRequest>,
     ) -> Result<Response<proto::ListAgentWorkersResponse>, Status> {
-        self.agent_workers(request.get_ref())
-            .await
-            .map(Response::new)
+        self.agent_workers(scoped(request)).await.map(Response::new)
     }
 
     async fn list_agent_jobs(
         &self,
         request: Request<proto::ListRequest>,
     ) -> Result<Response<proto::ListAgentJobsResponse>, Status> {
-        self.agent_jobs(request.get_ref()).await.map(Response::new)
+        self.agent_jobs(scoped(request)).await.map(Response::new)
     }
 
     async fn list_ingresses(
         &self,
         request: Request<proto::ListRequest>,
     ) -> Result<Response<proto::ListIngressesResponse>, Status> {
-        self.ingresses(request.get_ref()).await.map(Response::new)
+        self.ingresses(scoped(request)).await.map(Response::new)
     }
 
     async fn list_egresses(
         &self,
         request: Request<proto::ListRequest>,
     ) -> Result<Response<proto::ListEgressesResponse>, Status> {
-        self.egresses(request.get_ref()).await.map(Response::new)
+        self.egresses(scoped(request)).await.map(Response::new)
     }
 
     async fn mute_track(
         &self,
         request: Request<proto::MuteTrackRequest>,
     ) -> Result<Response<proto::MuteTrackResponse>, Status> {
-        self.mute(request.get_ref()).await.map(Response::new)
+        self.mute(scoped(request)).await.map(Response::new)
     }
 
     async fn list_webhooks(
         &self,
         request: Request<proto::ListWebhooksRequest>,
     ) -> Result<Response<proto::ListWebhooksResponse>, Status> {
-        self.webhooks(request.into_inner()).await.map(Response::new)
+        self.webhooks(scoped(request)).await.map(Response::new)
     }
 
     async fn resend_webhooks(
         &self,
         request: Request<proto::ResendWebhooksRequest>,
     ) -> Result<Response<proto::ResendWebhooksResponse>, Status> {
-        self.resend(request.into_inner()).await.map(Response::new)
+        self.resend(scoped(request)).await.map(Response::new)
     }
 
     async fn watch(
@@ -290,7 +293,8 @@ impl Admin for AdminService {
             return Err(super::Starting(crate::api::health::STARTING.to_owned()).into());
         }
         self.catch_up().await;
-        self.changes(request.into_inner()).map(Response::new)
+        self.changes(Access::of(&request), scoped(request))
+            .map(Response::new)
     }
 
     async fn trigger_snapshot(
@@ -362,14 +366,161 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::CloseRoomRequest>,
     ) -> Result<Response<proto::CloseRoomResponse>, Status> {
-        self.end_room(request.into_inner()).await.map(Response::new)
+        self.end_room(scoped(request)).await.map(Response::new)
     }
 
     async fn remove_participant(
         &self,
         request: Request<proto::RemoveParticipantRequest>,
     ) -> Result<Response<proto::RemoveParticipantResponse>, Status> {
-        self.evict_participant(request.into_inner())
+        self.evict_participant(scoped(request))
+            .await
+            .map(Response::new)
+    }
+
+    async fn get_access(
+        &self,
+        request: Request<proto::GetAccessRequest>,
+    ) -> Result<Response<proto::GetAccessResponse>, Status> {
+        Ok(Response::new(super::tokens::describe_access(
+            &self.context.group.state(),
+            &Access::of(&request),
+        )))
+    }
+
+    async fn list_projects(
+        &self,
+        request: Request<proto::ListRequest>,
+    ) -> Result<Response<proto::ListProjectsResponse>, Status> {
+        self.projects(&Access::of(&request), request.get_ref())
+            .await
+            .map(Response::new)
+    }
+
+    async fn get_project(
+        &self,
+        request: Request<proto::GetProjectRequest>,
+    ) -> Result<Response<proto::Project>, Status> {
+        self.project(&scoped(request).0).await.map(Response::new)
+    }
+
+    async fn create_project(
+        &self,
+        request: Request<proto::CreateProjectRequest>,
+    ) -> Result<Response<proto::Project>, Status> {
+        self.new_project(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn update_project(
+        &self,
+        request: Request<proto::UpdateProjectRequest>,
+    ) -> Result<Response<proto::Project>, Status> {
+        self.change_project(&Access::of(&request), scoped(request))
+            .await
+            .map(Response::new)
+    }
+
+    async fn suspend_project(
+        &self,
+        request: Request<proto::SuspendProjectRequest>,
+    ) -> Result<Response<proto::Project>, Status> {
+        self.set_suspended(&scoped(request).0, true)
+            .await
+            .map(Response::new)
+    }
+
+    async fn resume_project(
+        &self,
+        request: Request<proto::ResumeProjectRequest>,
+    ) -> Result<Response<proto::Project>, Status> {
+        self.set_suspended(&scoped(request).0, false)
+            .await
+            .map(Response::new)
+    }
+
+    async fn delete_project(
+        &self,
+        request: Request<proto::DeleteProjectRequest>,
+    ) -> Result<Response<proto::Project>, Status> {
+        self.end_project(scoped(request)).await.map(Response::new)
+    }
+
+    async fn create_api_key(
+        &self,
+        request: Request<proto::CreateApiKeyRequest>,
+    ) -> Result<Response<proto::ApiKey>, Status> {
+        self.new_key(scoped(request)).await.map(Response::new)
+    }
+
+    async fn list_api_keys(
+        &self,
+        request: Request<proto::ListApiKeysRequest>,
+    ) -> Result<Response<proto::ListApiKeysResponse>, Status> {
+        self.api_keys(&scoped(request).0).await.map(Response::new)
+    }
+
+    async fn delete_api_key(
+        &self,
+        request: Request<proto::DeleteApiKeyRequest>,
+    ) -> Result<Response<proto::ApiKey>, Status> {
+        self.end_key(scoped(request)).await.map(Response::new)
+    }
+
+    async fn add_project_webhook(
+        &self,
+        request: Request<proto::AddProjectWebhookRequest>,
+    ) -> Result<Response<proto::ProjectWebhook>, Status> {
+        self.new_webhook(scoped(request)).await.map(Response::new)
+    }
+
+    async fn list_project_webhooks(
+        &self,
+        request: Request<proto::ListProjectWebhooksRequest>,
+    ) -> Result<Response<proto::ListProjectWebhooksResponse>, Status> {
+        self.project_webhooks(&scoped(request).0)
+            .await
+            .map(Response::new)
+    }
+
+    async fn test_project_webhook(
+        &self,
+        request: Request<proto::TestProjectWebhookRequest>,
+    ) -> Result<Response<proto::TestProjectWebhookResponse>, Status> {
+        self.test_webhook(scoped(request)).await.map(Response::new)
+    }
+
+    async fn delete_project_webhook(
+        &self,
+        request: Request<proto::DeleteProjectWebhookRequest>,
+    ) -> Result<Response<proto::ProjectWebhook>, Status> {
+        self.end_webhook(scoped(request)).await.map(Response::new)
+    }
+
+    async fn create_admin_token(
+        &self,
+        request: Request<proto::CreateAdminTokenRequest>,
+    ) -> Result<Response<proto::AdminToken>, Status> {
+        self.new_token(&Access::of(&request), request.get_ref())
+            .await
+            .map(Response::new)
+    }
+
+    async fn list_admin_tokens(
+        &self,
+        request: Request<proto::ListAdminTokensRequest>,
+    ) -> Result<Response<proto::ListAdminTokensResponse>, Status> {
+        self.admin_tokens(&Access::of(&request))
+            .await
+            .map(Response::new)
+    }
+
+    async fn delete_admin_token(
+        &self,
+        request: Request<proto::DeleteAdminTokenRequest>,
+    ) -> Result<Response<proto::AdminToken>, Status> {
+        self.end_token(&Access::of(&request), request.get_ref())
             .await
             .map(Response::new)
     }

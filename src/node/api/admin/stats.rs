@@ -3,7 +3,7 @@
 use flotilla_control::stats::diagnosis::Diagnosis;
 use flotilla_control::stats::{Ends, HopHistory, Interval, SessionHistory, Symptom};
 use flotilla_media::stats::LayerReason;
-use flotilla_model::id::{Identity, NodeId, RoomName};
+use flotilla_model::id::{Identity, NodeId, ProjectId, RoomName};
 use tonic::Status;
 
 use super::relay_stats::quality;
@@ -13,11 +13,11 @@ use super::{convert, proto};
 impl AdminService {
     pub(super) async fn participant_stats(
         &self,
-        request: &proto::GetParticipantStatsRequest,
+        (project, request): (ProjectId, proto::GetParticipantStatsRequest),
     ) -> Result<proto::GetParticipantStatsResponse, Status> {
-        let room = required("room", &request.room)?;
+        let room = &super::service::required_room(&project, &request.room)?;
         let identity = required("identity", &request.identity)?;
-        let (diagnosis, unreachable) = self.context.stats.diagnose(room, identity).await;
+        let (diagnosis, unreachable) = self.context.stats.diagnose(room.key(), identity).await;
         if diagnosis.sessions.is_empty() {
             self.catch_up().await;
             return Err(Status::not_found(
@@ -43,14 +43,14 @@ impl AdminService {
         })
     }
 
-    fn explain_absence(&self, room: &str, identity: &str) -> String {
+    fn explain_absence(&self, name: &RoomName, identity: &str) -> String {
         let state = self.context.group.state();
-        let name = RoomName::from(room);
-        match state.rooms.get(&name) {
+        let room = name.name();
+        match state.rooms.get(name) {
             Some(found) if found.participants.contains_key(&Identity::from(identity)) => {
                 format!("{identity:?} is in room {room:?}, but no node reports a connection of it")
             }
-            None if !state.is_held_elsewhere(&name) => format!(
+            None if !state.is_held_elsewhere(name) => format!(
                 "room {room:?} does not exist, and no node has statistics of {identity:?} in it"
             ),
             _ => format!("no node has statistics of {identity:?} in room {room:?}"),

@@ -8,9 +8,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::access::Access;
 use flotilla_model::State;
 use flotilla_model::event::Event;
-use flotilla_model::id::{NodeId, Revision, RoomName};
+use flotilla_model::id::{NodeId, ProjectId, Revision, RoomName};
 use flotilla_raft::{Applied, Change, Feed, Group};
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -53,12 +54,16 @@ impl Streams {
 }
 
 impl AdminService {
-    pub(super) fn changes(&self, request: proto::WatchRequest) -> Result<Changes, Status> {
+    pub(super) fn changes(
+        &self,
+        access: Access,
+        (project, request): (ProjectId, proto::WatchRequest),
+    ) -> Result<Changes, Status> {
         let permit = Arc::clone(&self.streams.permits).try_acquire_owned();
         let permit = permit.map_err(|_| {
             Status::resource_exhausted(format!("{STREAMS_MAX} watch streams are open already"))
         })?;
-        let room = (!request.room.is_empty()).then(|| RoomName::from(request.room));
+        let room = (!request.room.is_empty()).then(|| RoomName::new(&project, &request.room));
         let group = &self.context.group;
         let (feed, snapshot) = match request.after_revision {
             Some(after) => {
@@ -70,7 +75,11 @@ impl AdminService {
             }
             None => {
                 let (feed, start) = begin(group)?;
-                let mut parts = snapshot(&start.state, room.as_ref());
+                let mut parts = snapshot(
+                    &start.state,
+                    (&project, room.as_ref()),
+                    access.is_operator(),
+                );
                 for part in &mut parts {
                     part.position = self.position(&start);
                 }
@@ -80,6 +89,8 @@ impl AdminService {
         let (messages, queue) = mpsc::channel(QUEUE_MAX);
         let watcher = Watcher {
             node: self.context.node,
+            access,
+            project,
             room,
             feed,
             group: group.clone(),
@@ -106,6 +117,8 @@ fn begin(group: &Group) -> Result<(Feed, Applied), Status> {
 
 struct Watcher {
     node: NodeId,
+    access: Access,
+    project: ProjectId,
     room: Option<RoomName>,
     feed: Feed,
     group: Group,
@@ -151,6 +164,7 @@ impl Watcher {
             tokio::select! {
                 next = self.feed.next() => match next {
                     Err(error) => return Ok(error::of_feed(&error)),
+                    Ok(_) if self.is_revoked() => return Ok(Status::unauthenticated("the admin token was deleted")),
                     Ok(change) => match self.change(&change) {
                         Some(message) => {
                             skipped = None;
@@ -196,10 +210,16 @@ impl Watcher {
 
     fn matches_filter(&self, event: &Event) -> bool {
         match (&self.room, event) {
-            (None, _) => true,
+            (None, Event::Room { room, .. }) => room.is_in(&self.project),
             (Some(watched), Event::Room { room, .. }) => room == watched,
-            (Some(_), Event::NodeChanged(_) | Event::NodeRemoved(_)) => false,
+            (room, Event::NodeChanged(_) | Event::NodeRemoved(_)) => {
+                room.is_none() && self.access.is_operator()
+            }
         }
+    }
+
+    fn is_revoked(&self) -> bool {
+        matches!(&self.access, Access::Named(token) if self.group.state().admin_token(token.hash.clone()).is_none())
     }
 
     fn position(&self, change: &Change) -> Option<proto::Position> {
@@ -214,15 +234,21 @@ impl Watcher {
 
 /// Splits the replicated state into `proto::Snapshot` messages within the size limit. All but the
 /// last have `more` set.
-fn snapshot(state: &State, room: Option<&RoomName>) -> VecDeque<proto::Snapshot> {
+fn snapshot(
+    state: &State,
+    (project, room): (&ProjectId, Option<&RoomName>),
+    has_nodes: bool,
+) -> VecDeque<proto::Snapshot> {
     let mut parts = Parts::default();
     match room {
         None => {
-            for node in state.all_nodes() {
-                let node = convert::node(node, state);
-                parts.part(node.encoded_len()).nodes.push(node);
+            if has_nodes {
+                for node in state.all_nodes() {
+                    let node = convert::node(node, state);
+                    parts.part(node.encoded_len()).nodes.push(node);
+                }
             }
-            for room in state.rooms.values() {
+            for room in state.rooms_in(project) {
                 let room = convert::room(state, room);
                 parts.part(room.encoded_len()).rooms.push(room);
             }

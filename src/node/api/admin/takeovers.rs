@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use flotilla_model::id::ProjectId;
 use tonic::Status;
 
 use super::page::Pager;
@@ -13,10 +14,11 @@ use crate::takeover::history::TakeoverRecord;
 impl AdminService {
     pub(super) fn takeovers(
         &self,
-        request: &proto::ListTakeoversRequest,
+        (project, request): (ProjectId, proto::ListTakeoversRequest),
     ) -> Result<proto::ListTakeoversResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
-        let (takeovers, next_page_token) = page(&pager, self.context.takeovers.list(None).iter());
+        let (takeovers, next_page_token) =
+            page(&pager, &project, self.context.takeovers.list(None).iter());
         Ok(proto::ListTakeoversResponse {
             position: self.position_now(),
             takeovers,
@@ -26,21 +28,30 @@ impl AdminService {
 
     pub(super) async fn recent_takeovers(
         &self,
-        request: &proto::ListRecentTakeoversRequest,
+        (project, request): (ProjectId, proto::ListRecentTakeoversRequest),
     ) -> Result<proto::ListRecentTakeoversResponse, Status> {
         let pager = Pager::new(Some(&proto::Page {
             search: request.search.clone(),
             ..Default::default()
         }))?;
-        let (mut records, _) = page(&pager, self.context.takeovers.list(None).iter().rev());
+        let (mut records, _) = page(
+            &pager,
+            &project,
+            self.context.takeovers.list(None).iter().rev(),
+        );
         let state = self.context.group.state();
         let nodes = state
             .nodes
             .values()
             .filter(|node| !request.local && !node.state.is_lost());
-        let local = || proto::ListRecentTakeoversRequest {
-            local: true,
-            ..request.clone()
+        let local = || {
+            super::access::about(
+                &project,
+                proto::ListRecentTakeoversRequest {
+                    local: true,
+                    ..request.clone()
+                },
+            )
         };
         let (replies, unreachable_nodes) = self
             .ask_others(
@@ -59,13 +70,15 @@ impl AdminService {
 
 fn page<'a>(
     pager: &Pager,
+    project: &ProjectId,
     records: impl Iterator<Item = &'a TakeoverRecord>,
 ) -> (Vec<proto::Takeover>, String) {
     pager.take(records.filter_map(|one| {
         // Zero-pad, so that string order equals numeric order.
         let key = format!("{:020}", one.number);
-        let is_listed = pager.is_after(&[&key])
-            && pager.matches(&[one.room.as_str(), one.identity.as_str(), one.sid.as_str()]);
+        let is_listed = one.room.is_in(project)
+            && pager.is_after(&[&key])
+            && pager.matches(&[one.room.name(), one.identity.as_str(), one.sid.as_str()]);
         is_listed.then(|| (vec![key], convert::takeover(one)))
     }))
 }

@@ -1,22 +1,22 @@
 //! Admin RPCs that also reach viewers, which only their own nodes know.
 
-use flotilla_model::id::{Identity, NodeId, ParticipantSid, RoomName};
+use flotilla_model::id::{Identity, NodeId, ParticipantSid, ProjectId, RoomName};
 use tonic::Status;
 
 use super::page::Pager;
 use super::read::find;
-use super::service::{AdminService, required};
+use super::service::{AdminService, required, required_room};
 use super::{convert, proto};
 use crate::mesh::Unreachable;
 
 impl AdminService {
     pub(super) async fn viewers(
         &self,
-        request: &proto::ListViewersRequest,
+        (project, request): (ProjectId, proto::ListViewersRequest),
     ) -> Result<proto::ListViewersResponse, Status> {
-        let name = required("room", &request.room)?;
+        let name = &required_room(&project, &request.room)?;
         let pager = Pager::new(request.page.as_ref())?;
-        let own = self.local_viewers(&name.into(), &request.identity, &pager);
+        let own = self.local_viewers(name, &request.identity, &pager);
         if request.local {
             return Ok(own);
         }
@@ -25,9 +25,14 @@ impl AdminService {
             .iter()
             .copied()
             .collect();
-        let local = || proto::ListViewersRequest {
-            local: true,
-            ..request.clone()
+        let local = || {
+            super::access::about(
+                &project,
+                proto::ListViewersRequest {
+                    local: true,
+                    ..request.clone()
+                },
+            )
         };
         let (replies, unreachable_nodes) = self
             .ask_others(nodes, |mut client| async move {
@@ -82,9 +87,9 @@ impl AdminService {
 
     pub(super) async fn participant(
         &self,
-        request: &proto::GetParticipantRequest,
+        (project, request): (ProjectId, proto::GetParticipantRequest),
     ) -> Result<proto::GetParticipantResponse, Status> {
-        let name = required("room", &request.room)?;
+        let name = &required_room(&project, &request.room)?;
         let identity = required("identity", &request.identity)?;
         let applied = self.applied(request.consistency).await?;
         let position = self.position(&applied);
@@ -105,15 +110,16 @@ impl AdminService {
             });
         }
         let request = proto::ListViewersRequest {
-            room: name.to_owned(),
+            room: request.room.clone(),
             identity: identity.to_owned(),
             ..Default::default()
         };
-        let mut list = self.viewers(&request).await?;
+        let mut list = self.viewers((project, request)).await?;
         match (list.viewers.pop(), list.unreachable_nodes.first()) {
             (None, Some(node)) => Err(Unreachable(NodeId(*node)).into()),
             (None, None) => Err(Status::not_found(format!(
-                "{identity:?} is not in room {name:?}"
+                "{identity:?} is not in room {:?}",
+                name.name()
             ))),
             (participant, _) => Ok(proto::GetParticipantResponse {
                 position,

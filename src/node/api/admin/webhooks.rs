@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_model::command::Command;
+use flotilla_model::id::ProjectId;
 use flotilla_model::webhook::{Outbox, QueuedEvent, Receiver, WebhookCommand};
 use flotilla_signal::api::webhook;
 use tonic::Status;
@@ -22,11 +23,11 @@ type Undelivered<'a> = (&'a Receiver, &'a QueuedEvent, Option<&'a str>);
 impl AdminService {
     pub(super) async fn webhooks(
         &self,
-        request: proto::ListWebhooksRequest,
+        (project, request): (ProjectId, proto::ListWebhooksRequest),
     ) -> Result<proto::ListWebhooksResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
-        let events = undelivered(&applied.state.outbox, &request.room).into_iter();
+        let events = undelivered(&applied.state.outbox, &project, &request.room).into_iter();
         let (events, next_page_token) = pager.take(events.filter_map(|(number, event)| {
             let key = format!("{number:020}");
             let event = pager.is_after(&[&key]).then(|| describe(number, event))?;
@@ -43,7 +44,7 @@ impl AdminService {
 
     pub(super) async fn resend(
         &self,
-        request: proto::ResendWebhooksRequest,
+        (project, request): (ProjectId, proto::ResendWebhooksRequest),
     ) -> Result<proto::ResendWebhooksResponse, Status> {
         if request.all != request.numbers.is_empty() {
             return Err(Status::invalid_argument("either numbers or all is needed"));
@@ -51,7 +52,7 @@ impl AdminService {
         let applied = self
             .applied(proto::Consistency::Linearizable.into())
             .await?;
-        let mut events = undelivered(&applied.state.outbox, &request.room);
+        let mut events = undelivered(&applied.state.outbox, &project, &request.room);
         let wanted: BTreeSet<_> = request.numbers.iter().collect();
         if let Some(number) = wanted.iter().find(|number| !events.contains_key(**number)) {
             let scope = if request.room.is_empty() {
@@ -96,8 +97,12 @@ impl AdminService {
     }
 }
 
-/// Returns the queued and refused events of `room` by number. An empty name selects all rooms.
-fn undelivered<'a>(outbox: &'a Outbox, room: &str) -> BTreeMap<u64, Undelivered<'a>> {
+/// Returns the queued and refused events of `room` by number. An empty name selects all the project's rooms.
+fn undelivered<'a>(
+    outbox: &'a Outbox,
+    project: &ProjectId,
+    room: &str,
+) -> BTreeMap<u64, Undelivered<'a>> {
     let queued = outbox.queues.iter().flat_map(|(receiver, queue)| {
         queue
             .events
@@ -109,7 +114,9 @@ fn undelivered<'a>(outbox: &'a Outbox, room: &str) -> BTreeMap<u64, Undelivered<
         .map(|(number, one)| (number, (&one.receiver, &*one.event, Some(&*one.reason))));
     queued
         .chain(refused)
-        .filter(|(_, (_, event, _))| room.is_empty() || event.room.as_str() == room)
+        .filter(|(_, (_, event, _))| {
+            event.room.is_in(project) && ["", event.room.name()].contains(&room)
+        })
         .collect()
 }
 
@@ -120,7 +127,7 @@ fn describe(number: u64, (receiver, queued, reason): Undelivered<'_>) -> proto::
         number,
         id,
         event,
-        room: queued.room.to_string(),
+        room: queued.room.name().to_owned(),
         url: url.unwrap_or_default(),
         created_at_ms: queued.at.0,
         refused: reason.is_some(),

@@ -9,7 +9,7 @@ use axum::http::{HeaderValue, StatusCode};
 use flotilla_control::holders::is_out_of_reach;
 use flotilla_model::State;
 use flotilla_model::holders::RoomHash;
-use flotilla_model::id::{Region, RoomName};
+use flotilla_model::id::{ProjectId, Region, RoomName};
 use flotilla_signal::api::{ApiError, Code, Format, Query, egress, ingress, room};
 use futures_util::future::join_all;
 
@@ -145,7 +145,7 @@ impl Shared {
     pub(in crate::api) async fn complete_ingresses(
         &self,
         own: Vec<u8>,
-        format: Format,
+        (project, format): (&ProjectId, Format),
         request: &Parts,
         body: &Bytes,
     ) -> Result<Vec<u8>, ApiError> {
@@ -153,7 +153,7 @@ impl Shared {
         if state.regions.own.is_none() || request.extensions.get::<Forwarded>().is_some() {
             return Ok(own);
         }
-        let rooms = ingress::listed_rooms(format, &own)?;
+        let rooms = ingress::listed_rooms(project, format, &own)?;
         let holders: BTreeSet<_> = rooms
             .iter()
             .flat_map(|name| state.missing_holders(name))

@@ -34,6 +34,8 @@ pub struct Poster {
     configured: Profile,
     /// For per-room URLs, which tokens can set.
     per_room: Profile,
+    /// For all URLs of a project that may reach no private address.
+    confined: Profile,
     /// Concurrency limits for per-room webhook URLs: one for healthy receivers and one for failing
     /// receivers.
     room_posts: [Semaphore; 2],
@@ -42,6 +44,8 @@ pub struct Poster {
 /// The limits and the connection pool for one kind of receiver.
 struct Profile {
     policy: AddressPolicy,
+    /// The policy after a redirect.
+    redirected: AddressPolicy,
     /// Timeout for one attempt, including redirects.
     timeout: Duration,
     /// Maximum concurrent requests to one receiver.
@@ -54,7 +58,8 @@ impl Poster {
     /// Creates the webhook sender. `own` lists the node's public addresses.
     #[must_use]
     pub fn new(sessions: Arc<Sessions>, config: &Webhooks, own: &[IpAddr]) -> Arc<Self> {
-        let profile = |config, timeout_s, posts_max| Profile {
+        let profile = |config: Webhooks, timeout_s, posts_max| Profile {
+            redirected: AddressPolicy::new(config.for_rooms(), own),
             policy: AddressPolicy::new(config, own),
             timeout: Duration::from_secs(timeout_s),
             posts_max,
@@ -66,6 +71,7 @@ impl Poster {
             // LiveKit 1.13.5 has neither limit, so both are generous.
             configured: profile(config.clone(), 120, 512),
             per_room: profile(config.for_rooms(), 40, 16),
+            confined: profile(config.for_projects(), 40, 16),
             room_posts: [ROOM_POSTS_MAX; 2].map(Semaphore::new),
         })
     }
@@ -76,7 +82,7 @@ impl Poster {
     }
 
     /// Posts an event. Returns the outcome, and the HTTP status or the error as text.
-    pub(super) async fn post(
+    pub(crate) async fn post(
         &self,
         receiver: &Receiver,
         event: &QueuedEvent,
@@ -167,6 +173,13 @@ impl Poster {
     fn profile(&self, receiver: &Receiver) -> &Profile {
         if self.is_configured(receiver) {
             &self.configured
+        } else if self
+            .sessions
+            .group
+            .state()
+            .is_confined(&receiver.project.clone().unwrap_or_default())
+        {
+            &self.confined
         } else {
             &self.per_room
         }
@@ -178,20 +191,20 @@ impl Poster {
         body: Vec<u8>,
     ) -> Result<response::Parts, PostError> {
         let config = &self.sessions.config;
-        let first = config.keys.first();
-        let key = [&*receiver.api_key, &self.config.api_key]
-            .into_iter()
-            .chain(first.as_ref().map(|(key, _)| key.as_str()))
-            .find(|key| !key.is_empty())
-            .unwrap_or_default();
-        let token = webhook::authorization(&body, key, config, UnixMillis(wall_clock_ms()))
-            .ok()
-            .with_context(|| format!("this node has no API key {key:?}"))
-            .map_err(PostError::NotSent)?;
+        let project = receiver.project.clone().unwrap_or_default();
+        let key = match &*receiver.api_key {
+            "" if project.is_default() => &self.config.api_key,
+            key => key,
+        };
+        let token =
+            webhook::authorization(&body, (&project, key), config, UnixMillis(wall_clock_ms()))
+                .ok()
+                .with_context(|| format!("project {project} has no API key {key:?} on this node"))
+                .map_err(PostError::NotSent)?;
         let profile = self.profile(receiver);
         let client = profile
             .client
-            .get_or_init(|| HttpClient::new(profile.policy.clone(), self.per_room.policy.clone()));
+            .get_or_init(|| HttpClient::new(profile.policy.clone(), profile.redirected.clone()));
         timeout(
             profile.timeout,
             client.post(&receiver.url, &token, body.into()),

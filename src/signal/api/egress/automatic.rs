@@ -98,7 +98,7 @@ pub fn fail_pending(
 pub(super) fn describe(pending: &Operation, request: Option<Request>) -> proto::EgressInfo {
     proto::EgressInfo {
         egress_id: pending.id.to_string(),
-        room_name: pending.room.to_string(),
+        room_name: pending.room.name().to_owned(),
         room_id: match &pending.stage {
             Stage::Pending(sid, _) => sid.to_string(),
             _ => String::new(),
@@ -132,7 +132,7 @@ fn request(context: Context<'_>, pending: &Operation) -> Result<Request, ApiErro
         super::REQUEST_BYTES_MAX,
     )?;
     let egress: proto::RoomEgress = context.open("the room", &stored.sealed)?;
-    let room_name = pending.room.to_string();
+    let room_name = pending.room.name().to_owned();
     Ok(match recorded {
         Recorded::Room => Request::RoomComposite(proto::RoomCompositeEgressRequest {
             room_name,

@@ -15,9 +15,10 @@ use proto::participant_info::Kind as ParticipantKind;
 pub use proto::{EgressInfo, FileInfo};
 
 pub use super::info_of;
-use super::{find, record};
+use super::{find, record, room_of};
 use crate::api::step::{Context, Step, Steps};
 use crate::api::{ApiError, Code};
+use crate::config::RecordingConfig;
 use crate::convert::nanos;
 use crate::session::CommitError;
 
@@ -85,7 +86,7 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
     if config.workers_only {
         return Err("`recording.workers_only` is set");
     }
-    let plan = Plan::of(info.request.clone(), config)?;
+    let plan = Plan::of_egress(info, config)?;
     if plan.store.is_none() && config.directory.is_none() {
         return Err(
             "it has no store, and neither `recording.directory` nor `recording.storage` is set",
@@ -94,7 +95,7 @@ pub(super) fn start(context: Context<'_>, info: &EgressInfo) -> Result<Command, 
     let room = context
         .state
         .rooms
-        .get(&flotilla_model::id::RoomName::from(info.room_name.as_str()))
+        .get(&room_of(info))
         .ok_or("it has no room")?;
     let track = match plan
         .find_track(room)
@@ -529,13 +530,20 @@ pub fn enter(
 }
 
 impl Plan {
+    fn of_egress(info: &EgressInfo, config: &RecordingConfig) -> Result<Self, Refusal> {
+        Ok(Self {
+            project: room_of(info).project(),
+            ..Self::of(info.request.clone(), config)?
+        })
+    }
+
     /// Decrypts the request of a recording.
     ///
     /// # Errors
     /// This node lacks the cluster secret of the request, or its version cannot record it.
     pub fn open(context: Context<'_>, recording: &Recording) -> Result<Self, ApiError> {
         let info: EgressInfo = context.open("the egress", &recording.request)?;
-        Self::of(info.request, &context.config.recording).map_err(|why| {
+        Self::of_egress(&info, &context.config.recording).map_err(|why| {
             ApiError::new(
                 Code::Unimplemented,
                 format!("this node cannot continue the egress, because {why}"),

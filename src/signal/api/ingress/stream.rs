@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use flotilla_model::State;
 use flotilla_model::catalog::{CatalogCommand, EntryKind};
-use flotilla_model::id::{EntryId, Region};
+use flotilla_model::id::{EntryId, ProjectId, Region, RoomName};
+use flotilla_model::ingress::ID_ATTRIBUTE;
 use flotilla_model::operation::{Operation, OperationKind, Stage};
 use livekit_protocol as proto;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -20,6 +21,7 @@ use crate::api::step::{Context, Step, Steps};
 use crate::api::worker::{self, WorkerCall};
 use crate::api::{ApiError, ApiRequest, Call, Scope, attempt, check_size, ensure};
 use crate::psrpc::{Address, rpc};
+use crate::token::{Claims, VideoGrant};
 
 pub(super) const WORKER: &str = "ingress";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,20 +63,20 @@ pub(super) fn pull(
     info.url = utf8_percent_encode(&info.url, NOT_IN_URLS).to_string();
     info.state = Some(Default::default());
     let key = EntryKind::Ingress.key(info.ingress_id.as_str().into());
-    let record = attempt::record(request, "RQ_", &info.room_name.as_str().into());
-    let body = rpc::StartIngressRequest {
-        info: Some(info),
-        ..Default::default()
-    };
-    let call = WorkerCall::new(
-        Address::new("IngressInternal", "StartIngress", ""),
-        &body,
-        START_TIMEOUT,
-    );
+    let record = attempt::record(request, "RQ_", &request.room(&info.room_name));
     let find =
         move |context: Context<'_>| current_info(context, context.value(&key).ok()?, "").ok();
     // The worker continues even if no node has answered its own `CreateIngress`.
-    let start = |_: Context<'_>| {
+    let start = |context: Context<'_>| {
+        let project = &context.config.project;
+        worker::check_permission(context, project)?;
+        let body = rpc::StartIngressRequest {
+            token: token(context, project, &info)?,
+            info: Some(info),
+            ..Default::default()
+        };
+        let address = Address::new("IngressInternal", "StartIngress", "");
+        let call = WorkerCall::new(address, &body, START_TIMEOUT);
         Step::call(call, |context, result| {
             store(context, worker::response(WORKER, result)?)
         })
@@ -82,6 +84,26 @@ pub(super) fn pull(
     request.change(Scope::Cluster, |context| {
         attempt::start_alone(context, record, find, start)
     })
+}
+
+fn token(
+    context: Context<'_>,
+    project: &ProjectId,
+    info: &proto::IngressInfo,
+) -> Result<String, ApiError> {
+    let claims = Claims {
+        sub: info.participant_identity.clone(),
+        name: info.participant_name.clone(),
+        metadata: info.participant_metadata.clone(),
+        kind: "ingress".to_owned(),
+        attributes: [(ID_ATTRIBUTE.to_owned(), info.ingress_id.clone())].into(),
+        video: Some(VideoGrant {
+            can_subscribe: Some(false),
+            ..VideoGrant::default()
+        }),
+        ..Claims::default()
+    };
+    worker::token(context, &RoomName::new(project, &info.room_name), claims)
 }
 
 /// Returns the call that makes a worker end the stream of an ingress, if it has one.
@@ -130,11 +152,16 @@ fn store(context: Context<'_>, info: proto::IngressInfo) -> Steps<proto::Ingress
         "a worker creates only ingresses with URL input",
     )?;
     let region = Region::from(context.config.region.as_str());
-    let value = seal(context.config, info.clone(), region.clone());
+    let project = EntryId::from(&*info.ingress_id).project();
+    let value = seal(
+        &context.config.for_project(&project),
+        info.clone(),
+        region.clone(),
+    );
     if context.state.entry(&value.key()).is_some() {
         return Ok(Step::Done(info));
     }
-    Step::propose(record(info.clone(), region), |_| {
+    Step::propose(record(&project, info.clone(), region), |_| {
         Step::propose(CatalogCommand::Create(value), |_| Ok(Step::Done(info)))
     })
 }
@@ -153,8 +180,11 @@ pub(in crate::api) fn handle_lookup(
     } else {
         request.ingress_id.into()
     };
-    let info = current_info(context, context.value(&EntryKind::Ingress.key(id))?, "")?;
+    let entry = context.state.entry(&EntryKind::Ingress.key(id));
+    let value = entry.and_then(|entry| entry.live()).ok_or_else(not_found)?;
+    let info = current_info(context, value, "")?;
     Ok(Step::Done(rpc::GetIngressInfoResponse {
+        token: token(context, &value.project(), &info)?,
         info: Some(info),
         ..Default::default()
     }))
@@ -176,10 +206,12 @@ pub(in crate::api) fn handle_state(
         None => last_report(context.state, &request.ingress_id).ok_or_else(not_found)?,
     };
     info.state = request.state;
-    Step::propose(record(info, region), |_| Ok(Step::Done(())))
+    Step::propose(record(&entry.value.project(), info, region), |_| {
+        Ok(Step::Done(()))
+    })
 }
 
-fn record(mut info: proto::IngressInfo, region: Region) -> Operation {
+fn record(project: &ProjectId, mut info: proto::IngressInfo, region: Region) -> Operation {
     let mut state = info.state.take().unwrap_or_default();
     let (secret, shown) = if info.reusable {
         (
@@ -198,7 +230,7 @@ fn record(mut info: proto::IngressInfo, region: Region) -> Operation {
         info.ingress_id.as_str().into(),
         OperationKind::Ingress,
         region,
-        info.room_name.as_str().into(),
+        RoomName::new(project, &info.room_name),
     );
     Operation {
         stage: match state.status() {

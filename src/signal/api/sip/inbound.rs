@@ -7,19 +7,22 @@ use std::net::{IpAddr, SocketAddr};
 use std::slice;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use flotilla_model::id::RoomName;
 use livekit_protocol as proto;
 use proto::sip_dispatch_rule::Rule as Target;
 use tracing::{info, warn};
 
 use super::field::{merge_media, selects};
 use super::record::{Record, pin, target};
-use super::{InboundTrunk, Rule, candidates, open};
+use super::{InboundTrunk, Rule, candidates, open, project};
 use crate::api::step::{Context, Step, Steps};
+use crate::api::worker;
 use crate::id_source::IdSource;
 use crate::psrpc::rpc::{
     self, EvaluateSipDispatchRulesRequest as DispatchRequest,
     EvaluateSipDispatchRulesResponse as DispatchResponse, SipDispatchResult,
 };
+use crate::token::Claims;
 
 /// The attribute that names a participant's call.
 pub(super) const CALL_ID: &str = "sip.callID";
@@ -152,7 +155,7 @@ fn explain<T: Record>(
     mut records: Vec<T>,
     mismatch: impl Fn(&T) -> Option<Field>,
 ) -> String {
-    for value in context.state.values_of(T::KIND).take(MISMATCHES_MAX) {
+    for value in context.values(T::KIND).take(MISMATCHES_MAX) {
         let other = open::<T>(context, value)
             .ok()
             .filter(|other| records.iter().all(|one| one.id() != other.id()));
@@ -193,6 +196,11 @@ pub(in crate::api) fn authenticate(
         local: request.to,
     };
     let invite = Invite::new(request.call, older, request.src_address);
+    let Some(project) = project::of_call(context, &invite.parties.local) else {
+        return Ok(Step::Done(Default::default()));
+    };
+    let config = &context.config.for_project(&project);
+    let context = Context { config, ..context };
     let trunk = invite
         .trunk(&candidates(
             context,
@@ -229,6 +237,19 @@ pub(in crate::api) fn dispatch(
     };
     let invite = Invite::new(request.call, older, request.src_address);
     let call = &invite.parties;
+    let Some(project) = project::of_call(context, &call.local) else {
+        warn!(
+            call = call.call_id,
+            called = call.local,
+            "refused an inbound SIP call: two projects have a trunk for its number"
+        );
+        return Ok(Step::Done(DispatchResponse {
+            result: SipDispatchResult::Reject.into(),
+            ..Default::default()
+        }));
+    };
+    let config = &context.config.for_project(&project);
+    let context = Context { config, ..context };
     // Only the trunk whose password the worker has checked may take the call.
     let trunks = if request.sip_trunk_id.is_empty() {
         candidates(context, [slice::from_ref(&call.local), &[]])?
@@ -310,7 +331,27 @@ pub(in crate::api) fn dispatch(
     );
     response.room_name = room_name(&rule, call, ids);
     response.participant_attributes = request.extra_attributes;
-    Ok(Step::Done(accept(response, invite.parties, trunk, rule)))
+    let mut response = accept(response, invite.parties, trunk, rule);
+    let names = [
+        &response.participant_identity,
+        &response.participant_name,
+        &response.participant_metadata,
+    ];
+    let room_config = response
+        .room_config
+        .as_ref()
+        .and_then(crate::json::write_compact);
+    let claims = Claims {
+        room_preset: response.room_preset.clone(),
+        room_config: room_config.and_then(|json| serde_json::from_slice(&json).ok()),
+        ..project::claims(names, &response.participant_attributes)
+    };
+    response.token = worker::token(
+        context,
+        &RoomName::new(&project, &response.room_name),
+        claims,
+    )?;
+    Ok(Step::Done(response))
 }
 
 /// Orders the rules that match one call. The smallest wins.

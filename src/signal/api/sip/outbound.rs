@@ -57,7 +57,15 @@ pub(super) fn dial(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call,
             remote_host: trunk.address.clone(),
             local: own_number(&body, &trunk, bits)?,
         };
-        let body = worker_request(body, trunk, parties);
+        worker::check_permission(context, &context.config.project)?;
+        let mut body = worker_request(body, trunk, parties);
+        let names = [
+            &body.participant_identity,
+            &body.participant_name,
+            &body.participant_metadata,
+        ];
+        let claims = super::project::claims(names, &body.participant_attributes);
+        body.token = worker::token(context, &room, claims)?;
         let callee = Callee {
             identity: body.participant_identity.as_str().into(),
             must_answer: body.wait_until_answered,
@@ -73,7 +81,7 @@ pub(super) fn dial(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call,
             Ok(proto::SipParticipantInfo {
                 participant_id: joined.participant_id,
                 participant_identity: joined.participant_identity,
-                room_name: room.0,
+                room_name: room.name().to_owned(),
                 sip_call_id: call_id,
             })
         })
@@ -256,6 +264,7 @@ pub(super) fn transfer(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Cal
             Some(one) => one
                 .attributes
                 .get(CALL_ID)
+                .filter(|id| !super::project::is_foreign_call(context, one, id))
                 .cloned()
                 .ok_or_else(|| invalid("the participant has no SIP call"))?,
             // A successful transfer ends the call.

@@ -110,6 +110,7 @@ impl Record for InboundTrunk {
         check_headers(&self.headers)?;
         check_mappings(&self.headers_to_attributes, &self.attributes_to_headers)?;
         check_media(self.media.as_ref())?;
+        super::project::check_numbers(context, &self.numbers)?;
         check_conflicts(context, self, "numbers and allowed_numbers", |other| {
             compete(&self.numbers, &other.numbers)
                 && compete(&self.allowed_numbers, &other.allowed_numbers)

@@ -59,11 +59,10 @@ impl Adopting {
     pub(in crate::session) fn core(&self, now: Instant) -> Core {
         let participant = &self.participant;
         let claims = &self.resuming.claims;
-        let room = claims.video.as_ref().map(|video| video.room.clone());
         let mut core = Core::new(
             Arc::clone(&self.config),
             IdSource::new(self.seed),
-            RoomName(room.unwrap_or_default()),
+            claims.room_name(),
             (participant.identity.clone(), participant.sid.clone()),
             claims.clone(),
             (now, self.wall),
@@ -97,7 +96,7 @@ pub struct SessionSnapshot {
 pub fn may_adopt(
     claims: &Claims,
     reconnect: &Reconnect,
-    room: &str,
+    room: &RoomName,
     participant: &Participant,
 ) -> bool {
     claims.identity() == participant.identity.as_str()

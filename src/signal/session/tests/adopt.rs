@@ -699,8 +699,8 @@ fn takeover_requires_matching_identity_sid_and_room() {
         sid: sid.map(|sid| ParticipantSid(sid.into())),
         reason: 0,
     };
-    let may = |identity: &str, sid, room| {
-        crate::session::may_adopt(&claims(identity), &asks(sid), room, &participant)
+    let may = |identity: &str, sid, room: &str| {
+        crate::session::may_adopt(&claims(identity), &asks(sid), &room.into(), &participant)
     };
     assert!(may("alice", None, "room"));
     assert!(may("alice", Some(participant.sid.as_str()), "room"));

@@ -60,14 +60,17 @@ fn client_replaced_by_a_rejoin_with_the_same_token_cannot_resume() {
                 .is_resumable_by(&token, &RECONNECT),
             may
         );
-        assert_eq!(may_adopt(&token, &RECONNECT, "room", alice(&world)), may);
+        assert_eq!(
+            may_adopt(&token, &RECONNECT, &"room".into(), alice(&world)),
+            may
+        );
     }
     let token = refreshed_token(&world, second);
     let mut copy = alice(&world).clone();
     copy.presence.imported_from = Some("far".into());
-    assert!(may_adopt(&token, &RECONNECT, "room", &copy));
+    assert!(may_adopt(&token, &RECONNECT, &"room".into(), &copy));
     copy.presence.rejoins = 0;
-    assert!(!may_adopt(&token, &RECONNECT, "room", &copy));
+    assert!(!may_adopt(&token, &RECONNECT, &"room".into(), &copy));
 }
 
 #[test]

@@ -145,7 +145,13 @@ impl Plan {
                 path += expanded.as_deref().unwrap_or(piece);
             }
         }
-        let root = if path.starts_with('/') { "/" } else { "" };
+        let root = match self.project.stored() {
+            // All projects share the operator's folder and store.
+            Some(project) if self.store.is_none() || self.has_default_store => {
+                format!("{project}/")
+            }
+            _ => if path.starts_with('/') { "/" } else { "" }.to_owned(),
+        };
         let segments = Vec::from_iter(
             path.split('/')
                 .filter(|segment| !matches!(*segment, "" | ".")),
@@ -239,6 +245,7 @@ mod tests {
 
     fn filename(filepath: &str, room: &str, track: Option<&RecordedTrack>) -> String {
         let plan = Plan {
+            project: Default::default(),
             content: match track {
                 Some(_) => Content::Track("TR_a".into()),
                 None => Content::Mix(Default::default(), 0),

@@ -1,6 +1,6 @@
 //! Chooses between nodes and workers: a node takes a request only if it can produce exactly that.
 
-use flotilla_model::id::{Identity, TrackSid};
+use flotilla_model::id::{Identity, ProjectId, TrackSid};
 use livekit_protocol as proto;
 use proto::EncodedFileType as FileType;
 use proto::egress_info::Request;
@@ -40,6 +40,8 @@ pub enum Content {
 /// A request that nodes can produce.
 #[derive(Clone)]
 pub struct Plan {
+    /// Whose recording it is.
+    pub project: ProjectId,
     /// What to record.
     pub content: Content,
     /// Where the file goes. `None` means `recording.directory`.
@@ -61,6 +63,7 @@ fn require(holds: bool, otherwise: Refusal) -> Result<(), Refusal> {
 macro_rules! plan {
     ($content:expr, $file:expr, $store:expr, $($kind:ident)::+) => {
         Plan {
+            project: ProjectId::DEFAULT,
             content: $content,
             has_default_store: false,
             is_mp4: false,

@@ -62,7 +62,7 @@ fn standby_delivers_data_before_the_resume_which_changes_no_epoch() {
         }
         _ => None,
     });
-    assert!(token.is_some_and(|claims| claims.joinable_room(Some("room")).is_ok()));
+    assert!(token.is_some_and(|claims| claims.joinable_room(Some(&"room".into())).is_ok()));
     world.advance(Duration::from_secs(300));
     assert_eq!(
         (
