@@ -64,6 +64,8 @@ pub struct Webhooks {
     block_private_addresses: bool,
     blocked_cidrs: Vec<Network>,
     allowed_cidrs: Vec<Network>,
+    #[serde(skip)]
+    is_for_projects: bool,
 }
 
 #[derive(Deserialize, Default)]
@@ -286,6 +288,9 @@ impl Webhooks {
         Self {
             allow_own_addresses: Some(false),
             block_private_addresses: true,
+            // The operator's exceptions lead to its own hosts.
+            allowed_cidrs: Vec::new(),
+            is_for_projects: true,
             ..self.clone()
         }
     }
@@ -323,6 +328,10 @@ impl Webhooks {
             Ok(())
         } else if is_in(&self.blocked_cidrs) {
             Err(format!("{ip} is in webhook.blocked_cidrs"))
+        } else if self.is_for_projects && (access::is_local(ip) || is_own()) {
+            Err(format!(
+                "{ip} is a private address, for which the project needs --allow-private-addresses"
+            ))
         } else if self.block_private_addresses && access::is_local(ip) {
             Err(format!(
                 "{ip} is refused by webhook.block_private_addresses"
@@ -340,6 +349,17 @@ impl Webhooks {
 #[cfg(test)]
 mod tests {
     use crate::Config;
+
+    #[test]
+    fn exception_for_the_operators_hosts_applies_to_no_confined_project() {
+        let text = "{keys: {key: a-long-secret}, webhook: {allowed_cidrs: [10.0.0.0/8]}}";
+        let config = Config::load(None, Some(text), &[], |_| None).expect("the text is valid");
+        let webhooks = config.services.webhooks;
+        let ip = [10, 0, 0, 5].into();
+        assert_eq!(webhooks.for_rooms().check(ip, &[]), Ok(()));
+        let refusal = webhooks.for_projects().check(ip, &[]);
+        assert!(refusal.is_err_and(|why| why.contains("--allow-private-addresses")));
+    }
 
     #[test]
     fn agent_job_webhooks_are_excluded_unless_they_are_enabled() {

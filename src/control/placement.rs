@@ -216,7 +216,7 @@ pub fn candidates(
             served.len(),
             Reverse(pressure(node.id).class()),
             standby == Some(node.id),
-            weight(arrival.room.key(), node.id),
+            weight(arrival.room.placement_key(), node.id),
         )
     };
     let mut nodes: Vec<_> = (state.nodes.values())

@@ -242,9 +242,20 @@ impl Entry {
         (!self.is_deleted).then_some(&self.value)
     }
 
-    /// Orders concurrent changes: a deletion wins, and otherwise the later change.
+    /// Orders concurrent changes: a deletion wins, then an operator's change of a project, and then the later one.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
-        let rank = |one: &Self| (one.is_deleted, one.written_at, digest(one));
+        let governed_at = |one: &Self| match &one.value {
+            Value::Project(project) => project.governed_at,
+            _ => UnixMillis(0),
+        };
+        let rank = |one: &Self| {
+            (
+                one.is_deleted,
+                governed_at(one),
+                one.written_at,
+                digest(one),
+            )
+        };
         rank(self) > rank(other)
     }
 

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::State;
 use crate::encoding::{adapter, digest};
-use crate::id::{EntryId, Identity, Region, Revision, RoomName, UnixMillis};
+use crate::id::{EntryId, Identity, ProjectId, Region, Revision, RoomName, UnixMillis};
 use crate::map::Map;
 use crate::region::{Regions, Subject, Tombstone};
 use crate::room::Room;
@@ -26,7 +26,15 @@ impl RoomHash {
     /// Hashes a room's name.
     #[must_use]
     pub fn of(name: &RoomName) -> Self {
-        let hash = Sha256::digest(name.key());
+        // No UTF-8 text has this byte, so no name in the default project gets the hash of another's room.
+        let mark: &[u8] = if name.is_in(&ProjectId::DEFAULT) {
+            &[]
+        } else {
+            &[0xff]
+        };
+        let hash = Sha256::new_with_prefix(mark)
+            .chain_update(name.placement_key())
+            .finalize();
         Self(*hash.first_chunk().expect("SHA-256 has 32 bytes"))
     }
 }

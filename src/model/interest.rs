@@ -94,7 +94,7 @@ fn changes_admission(state: &State, room: &Room, change: &RoomEvent) -> bool {
                 .filter(|node| node.state == NodeState::Serving);
             let first = serving
                 .map(|node| node.id)
-                .max_by_key(|node| weight(room.name.key(), *node));
+                .max_by_key(|node| weight(room.name.placement_key(), *node));
             // The next request of a WHIP or WHEP client may reach any node.
             !participant.has_signalling()
                 || room.participants.len() > 2

@@ -7,7 +7,7 @@ use std::fmt;
 
 use minicbor::{Decode, Encode};
 
-use crate::id::{EntryId, ProjectId};
+use crate::id::{EntryId, ProjectId, UnixMillis};
 use crate::sealed::Sealed;
 use crate::webhook::Webhook;
 
@@ -44,6 +44,9 @@ pub struct Project {
     /// The phone numbers that the operator has assigned to it.
     #[cbor(n(9), tag(19))]
     pub sip_numbers: Vec<String>,
+    /// When an operator last changed it. The project's own admin in another region cannot undo that change.
+    #[cbor(n(10), tag(19))]
+    pub governed_at: UnixMillis,
 }
 
 /// The limits of a project in each region. 0 means that the operator has set none.

@@ -124,7 +124,7 @@ impl State {
                 .keys()
                 .copied()
                 .filter(runs)
-                .max_by_key(|id| weight(egress.room.key(), *id))
+                .max_by_key(|id| weight(egress.room.placement_key(), *id))
         })
     }
 
@@ -161,7 +161,7 @@ impl State {
         free.sort_by_key(|id| {
             std::cmp::Reverse((
                 room.and_then(|room| room.homes.get(id)),
-                weight(egress.room.key(), *id),
+                weight(egress.room.placement_key(), *id),
             ))
         });
         free

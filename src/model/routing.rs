@@ -86,7 +86,7 @@ pub fn route(to: NodeId, publisher: &Participant) -> Option<Route> {
 /// Returns the index of a room's own shard on a node with `shards` shards.
 #[must_use]
 pub fn shard_of(room: &RoomName, shards: usize) -> usize {
-    (fnv1a(room.key().as_bytes()) % shards.max(1) as u64) as usize
+    (fnv1a(room.placement_key().as_bytes()) % shards.max(1) as u64) as usize
 }
 
 /// Number of a room's participants on one node from which further ones spread over its shards. Each further
@@ -189,7 +189,7 @@ impl State {
     /// choice.
     #[must_use]
     pub fn gateway(&self, room: &RoomName, region: &Region) -> Option<NodeId> {
-        let hash = fnv1a(room.key().as_bytes());
+        let hash = fnv1a(room.placement_key().as_bytes());
         let alive = self.nodes_in(region).filter(|node| !node.state.is_lost());
         let best =
             alive.max_by_key(|node| (node.state == NodeState::Serving, mix(hash ^ mix(node.id.0))));
@@ -234,7 +234,7 @@ impl State {
                 .take(POSSIBLE_STANDBYS),
         );
         nodes.extend(
-            self.ranked_peers(former, room.key())
+            self.ranked_peers(former, room.placement_key())
                 .take(POSSIBLE_STANDBYS),
         );
         let participant = self
@@ -271,11 +271,14 @@ impl State {
     /// on `home`. A draining node is better than none, and is among [`Self::takeover_sources`].
     #[must_use]
     pub fn data_standby(&self, room: &RoomName, home: NodeId) -> Option<NodeId> {
-        self.ranked_peers(home, room.key()).next().or_else(|| {
-            let mut peers = self.nodes_in(&self.node(home)?.region);
-            let draining = peers.find(|node| node.id != home && node.state == NodeState::Draining);
-            draining.map(|node| node.id)
-        })
+        self.ranked_peers(home, room.placement_key())
+            .next()
+            .or_else(|| {
+                let mut peers = self.nodes_in(&self.node(home)?.region);
+                let draining =
+                    peers.find(|node| node.id != home && node.state == NodeState::Draining);
+                draining.map(|node| node.id)
+            })
     }
 
     /// Returns the node that stores the webhook state of the viewers of `node`, in another region
@@ -337,7 +340,10 @@ impl State {
         let mut present = room.into_iter().flat_map(|room| room.participants.at(home));
         present
             .find_map(|one| self.assigned_standby(one))
-            .or_else(|| self.ranked_peers(home, name.key()).find(has_addresses))
+            .or_else(|| {
+                self.ranked_peers(home, name.placement_key())
+                    .find(has_addresses)
+            })
     }
 
     /// Returns the standby in the participant's record, if that node serves in this region.

@@ -221,7 +221,7 @@ impl QueuedEvent {
 
     /// Returns the event's size in bytes, including an estimate of the queue's overhead.
     fn size(&self) -> usize {
-        self.bytes.len() + self.room.key().len() + 128
+        self.bytes.len() + self.room.name().len() + 128
     }
 }
 

@@ -128,8 +128,27 @@ impl Shared {
     async fn verify(&self, token: &str) -> Result<Claims, TokenError> {
         let now = UnixMillis(wall_clock_ms());
         let claims = token::verify(token, &self.sessions.config.keys, now)?;
+        self.confirm_key(&claims).await?;
         self.check_revocation(&claims).await?;
         Ok(claims)
+    }
+
+    /// Checks a key of the catalog again if this node has been out of touch, and may have missed its deletion.
+    /// Without a quorum, this node's own state decides.
+    async fn confirm_key(&self, claims: &Claims) -> Result<(), TokenError> {
+        let keys = &self.sessions.config.keys;
+        let is_in_touch = self
+            .sessions
+            .shards
+            .lease()
+            .holds(std::time::Instant::now());
+        if is_in_touch || keys.configured_secret(&claims.iss).is_some() {
+            return Ok(());
+        }
+        self.read_or_local().await;
+        keys.secret_of(claims)
+            .map(drop)
+            .ok_or(TokenError::UnknownKey)
     }
 
     /// Fails if the token is revoked. Without a quorum, this node's own state decides.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use aws_lc_rs::{digest, hmac};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use flotilla_model::id::{ParticipantSid, UnixMillis};
+use flotilla_model::id::{ParticipantSid, ProjectId, UnixMillis};
 use livekit_protocol as proto;
 
 use crate::seal::Cipher;
@@ -81,6 +81,8 @@ impl IceServer {
 /// A user of the embedded TURN server.
 #[derive(Clone)]
 pub struct TurnUser {
+    /// The project of its key, whose holder can choose any sid.
+    pub project: ProjectId,
     /// The participant that the username was issued to.
     pub sid: ParticipantSid,
     /// The time after which the user cannot create allocations.
@@ -100,12 +102,16 @@ impl TurnUser {
         let (rest, expiry) = text.rsplit_once('|')?;
         let (key, sid) = rest.rsplit_once('|')?;
         let expiry: u64 = expiry.parse().ok()?;
-        let secret = match key {
-            "" => encode(&cipher.seal_with(b"TURN", Vec::new())),
-            key => keys.find(key)?.1,
+        let (project, secret) = match key {
+            "" => (
+                ProjectId::DEFAULT,
+                encode(&cipher.seal_with(b"TURN", Vec::new())),
+            ),
+            key => keys.find(key)?,
         };
         let hashed = format!("{secret}|{sid}|{expiry}");
         Some(Self {
+            project,
             sid: sid.into(),
             expires_at: UnixMillis(expiry.saturating_mul(1000)),
             password: encode(digest::digest(&digest::SHA256, hashed.as_bytes()).as_ref()),

@@ -45,9 +45,12 @@ pub enum TokenError {
     /// The signature algorithm is not HS256.
     #[error("access token must be signed with HS256")]
     Algorithm,
-    /// `iss` is no API key, or one of a suspended project.
+    /// `iss` is no API key.
     #[error("access token was issued with an unknown API key")]
     UnknownKey,
+    /// The key's project is suspended.
+    #[error("the project of this API key is suspended")]
+    Suspended,
     /// Signature does not match.
     #[error("access token has a wrong signature")]
     Signature,
@@ -460,7 +463,11 @@ impl<'a> Parts<'a> {
 pub fn verify(token: &str, keys: &Keys, now: UnixMillis) -> Result<Claims, TokenError> {
     let parts = Parts::of(token)?;
     let mut claims = parts.claims()?;
-    let (project, secret) = keys.find(&claims.iss).ok_or(TokenError::UnknownKey)?;
+    let (project, secret) = match keys.find(&claims.iss) {
+        Some(found) => found,
+        None if keys.is_suspended(&claims.iss) => return Err(TokenError::Suspended),
+        None => return Err(TokenError::UnknownKey),
+    };
     let key = DecodingKey::from_secret(secret.as_bytes()).map_err(|_| TokenError::Signature)?;
     match jsonwebtoken::crypto::verify(
         parts.signature,

@@ -16,7 +16,7 @@ use crate::map::Map;
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug, Default)]
 pub(super) struct Catalog(
     #[cbor(n(0), with = "adapter")] Map<EntryKey, Arc<Entry>>,
-    /// Derived index of the entries by project, without tombstones.
+    /// Derived index of the entries by project.
     #[cbor(skip)]
     Map<(ProjectId, EntryKey), Arc<Entry>>,
 );
@@ -52,6 +52,7 @@ impl State {
         self.entries_from(project, kind)
             .take_while(move |(key, _)| key.kind == kind)
             .map(|(_, entry)| entry)
+            .filter(|entry| !entry.is_deleted)
     }
 
     /// Like [`Self::entries_in`], for their values.
@@ -59,7 +60,7 @@ impl State {
         self.entries_in(project, kind).map(|entry| &entry.value)
     }
 
-    /// Returns one project's entries of the kind `first`, and of all later kinds.
+    /// Returns one project's entries and tombstones of the kind `first`, and of all later kinds.
     pub(super) fn entries_from(
         &self,
         project: &ProjectId,
@@ -193,7 +194,7 @@ impl State {
             if let Some(old) = old {
                 by_project.remove(&(old.value.project(), key.clone()));
             }
-            if let Some(new) = new.filter(|new| !new.is_deleted) {
+            if let Some(new) = new {
                 by_project.insert((new.value.project(), key.clone()), Arc::clone(new));
             }
         }

@@ -173,11 +173,12 @@ impl State {
         is_later
     }
 
-    /// Drops an operation of `from` after that region has chosen another backup region. Returns whether it did.
+    /// Drops an operation of `from` after that region has chosen another backup region, or deleted its project. Returns whether it did.
     pub(super) fn withdraw_operation(&mut self, from: &Region, id: &EntryId) -> bool {
-        let is_obsolete = self
-            .operation(id)
-            .is_some_and(|known| known.region == *from && !self.should_store(known));
+        let is_obsolete = self.operation(id).is_some_and(|known| {
+            known.region == *from
+                && (!self.should_store(known) || self.deletion_of(&known.room.project()).is_some())
+        });
         if is_obsolete {
             self.end_operation(id);
         }
@@ -186,7 +187,7 @@ impl State {
 
     fn should_store(&self, operation: &Operation) -> bool {
         let own = self.regions.own_name();
-        own.is_some_and(|own| self.regions.stores(own, operation)) && !self.is_erased(operation)
+        own.is_some_and(|own| self.regions.stores(own, operation))
     }
 
     /// Marks the operations that have changed since `before` for their regions and backup regions.
@@ -206,9 +207,6 @@ impl State {
     pub(super) fn store_operation(&mut self, operation: Arc<Operation>) {
         let id = operation.id.clone();
         self.end_operation(&id);
-        if self.is_erased(&operation) {
-            return;
-        }
         if self.operations().len() >= limit::OPERATIONS_MAX
             && let Some(oldest) = self.oldest_result()
         {

@@ -182,6 +182,15 @@ impl State {
             EntryKind::AdminToken => limit::ADMIN_TOKENS_MAX,
             _ => return Ok(()),
         };
+        // These are outside the project's share of the state, and so are their tombstones.
+        let stored = self
+            .entries_from(&project, kind)
+            .take_while(|(key, _)| key.kind == kind);
+        limit::check(
+            &format!("{kind}s of a project in 30 days"),
+            stored.count() + 1,
+            10 * max,
+        )?;
         let count = self.values_in(&project, kind).count();
         limit::check(&format!("{kind}s of a project"), count + 1, max)
     }
@@ -198,22 +207,20 @@ impl State {
         let Some(at) = self.deletion_of(id) else {
             return;
         };
-        let entries = self.entries_from(id, EntryKind::Ingress);
+        let entries = self
+            .entries_from(id, EntryKind::Ingress)
+            .filter(|(_, entry)| !entry.is_deleted);
         for tombstone in Vec::from_iter(entries.map(|(_, entry)| entry.deleted_at(at))) {
             self.store_entry(Arc::new(tombstone));
         }
+        // A running one still has to end, and to tell its backup region. Its result then expires as any other.
         for operation in self.operations().values() {
-            if operation.room.is_in(id) && self.is_erased(operation) {
+            if operation.room.is_in(id) && !operation.stage.is_open() {
                 self.end_operation(&operation.id);
             }
         }
         (self.outbox).discard(|receiver| receiver.project.as_ref() == Some(id));
         self.agents.forget(id);
-    }
-
-    /// Whether an operation is the result of a deleted project. A running one still has to end.
-    pub(super) fn is_erased(&self, operation: &Operation) -> bool {
-        !operation.stage.is_open() && self.deletion_of(&operation.room.project()).is_some()
     }
 
     /// Drops the events for a deleted webhook, unless another one has the same receiver.

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use minicbor::{Decode, Encode};
+use minicbor::data::{Tag, Type};
+use minicbor::encode::Write;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
 use super::EntryId;
 
@@ -64,8 +66,7 @@ impl fmt::Display for ProjectId {
 }
 
 /// A room's project and name, which together are unique within the cluster. `Display` is for logs.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug, Default)]
-#[cbor(transparent)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct RoomName(String);
 
 impl RoomName {
@@ -88,10 +89,19 @@ impl RoomName {
         Self(key.into())
     }
 
-    /// Returns a text that no other room of any project has, for hashes and for messages between nodes.
+    /// Returns a text that no other room of any project has, for messages between nodes.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.0
+    }
+
+    /// Returns the text that spreads rooms over nodes and threads. For the default project, it is what 0.2.0 uses.
+    #[must_use]
+    pub fn placement_key(&self) -> &str {
+        match self.parts() {
+            ("", name) => name,
+            _ => &self.0,
+        }
     }
 
     /// Returns the name in tokens and API calls.
@@ -115,6 +125,35 @@ impl RoomName {
     fn parts(&self) -> (&str, &str) {
         let marked = self.0.strip_prefix(Self::MARK);
         (marked.and_then(|rest| rest.split_once(Self::MARK))).unwrap_or(("", &self.0))
+    }
+}
+
+/// The encoding version that has added projects.
+const TAG: Tag = Tag::new(19);
+
+/// A plain text is a name in the default project, whatever it contains, because older nodes write any name so.
+impl<C> Encode<C> for RoomName {
+    fn encode<W: Write>(
+        &self,
+        encoder: &mut Encoder<W>,
+        _: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
+        if !self.is_in(&ProjectId::DEFAULT) {
+            encoder.tag(TAG)?;
+        }
+        encoder.str(self.placement_key())?.ok()
+    }
+}
+
+impl<'b, C> Decode<'b, C> for RoomName {
+    fn decode(decoder: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
+        if decoder.datatype()? != Type::Tag {
+            return Ok(Self::new(&ProjectId::DEFAULT, decoder.str()?));
+        }
+        match (decoder.tag()?, Self::from_key(decoder.str()?)) {
+            (TAG, room) if !room.is_in(&ProjectId::DEFAULT) => Ok(room),
+            _ => Err(decode::Error::message("a room's key lacks its project")),
+        }
     }
 }
 
@@ -167,6 +206,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::holders::RoomHash;
 
     proptest! {
         #[test]
@@ -174,13 +214,12 @@ mod tests {
             let project = if is_default { ProjectId::DEFAULT } else { ProjectId::generate(0) };
             let room = RoomName::from_key(RoomName::new(&project, &name).key());
             prop_assert_eq!((room.project(), room.name()), (project, &*name));
+            let bytes = minicbor::to_vec(&room).expect("has an encoding");
+            prop_assert_eq!(bytes == minicbor::to_vec(&name).expect("has an encoding"), is_default);
+            prop_assert_eq!(minicbor::decode(&bytes).ok(), Some(room.clone()));
+            let imitation = RoomName::new(&ProjectId::DEFAULT, room.key());
+            prop_assert!(imitation == room || RoomHash::of(&imitation) != RoomHash::of(&room));
         }
-    }
-
-    #[test]
-    fn room_of_the_default_project_has_the_bytes_of_its_name() {
-        let room = RoomName::new(&ProjectId::DEFAULT, "lobby");
-        assert_eq!(minicbor::to_vec(room).ok(), minicbor::to_vec("lobby").ok());
     }
 
     #[test]

@@ -112,6 +112,7 @@ async fn admit_verified(
     if connect.parameters.reconnect.is_some() {
         return shared.resume(connect, request).await;
     }
+    shared.confirm_key(&connect.claims).await?;
     if let Some(response) = place(shared, &connect, request).await? {
         return Ok(Admission::Elsewhere(response));
     }

@@ -537,7 +537,11 @@ async fn await_delivery(shared: &Shared, node: NodeId, is_stored: oneshot::Recei
 }
 
 fn check_rate(shared: &Shared, project: &ProjectId, command: &Command) -> Result<(), ApiError> {
-    let text = "too many changes by the server API on this node; try again later";
+    let text = if project.is_default() {
+        "too many changes by the server API on this node; try again later"
+    } else {
+        "too many changes by the server API, for the limit of this project or of this node; try again later"
+    };
     shared
         .sessions
         .may_write(project, command)

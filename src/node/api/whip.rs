@@ -142,6 +142,7 @@ async fn authenticate(shared: &Shared, credential: &str) -> Result<Caller, HttpE
     let now = shared.group.time();
     if credential.is_empty() || credential.contains('.') {
         let caller = Caller::of_token(credential, &shared.sessions.config, now)?;
+        shared.confirm_key(&caller.claims).await?;
         caller.claims.check_revocation(&shared.group.state())?;
         return Ok(caller);
     }

@@ -15,6 +15,7 @@ use base64::prelude::{BASE64_URL_SAFE, Engine as _};
 use flotilla_media::path::{Carrier, ConnectionId, Path};
 use flotilla_media::peer::ice::shard_of_check;
 use flotilla_media::turn::{TurnError, TurnOutput, TurnPolicy, TurnSession, User};
+use flotilla_model::id::ProjectId;
 use flotilla_model::id::{NodeId, ParticipantSid};
 use flotilla_net::tcp::limiter::{ConnectionLimiter, Permit};
 use flotilla_signal::ice_servers::TurnUser;
@@ -74,7 +75,7 @@ struct Allocations {
     /// The most recently assigned TURN relayed port. Ports are assigned in rotation to delay reuse,
     /// because other nodes identify clients by their relayed address.
     last_port: u16,
-    by_participant: HashMap<ParticipantSid, Vec<LastActive>>,
+    by_participant: HashMap<(ProjectId, ParticipantSid), Vec<LastActive>>,
 }
 
 /// Time of a TURN allocation's last message, in seconds since the server started.
@@ -95,7 +96,7 @@ fn is_quota_reached(allocations: &[LastActive], quota: usize, now_s: u64) -> boo
 /// the guard is dropped.
 pub(crate) struct Reservation {
     server: Arc<TurnServer>,
-    sid: ParticipantSid,
+    sid: (ProjectId, ParticipantSid),
     port: u16,
     last_active: LastActive,
     _permit: Option<Permit>,
@@ -193,7 +194,7 @@ impl TurnServer {
 
     fn reserve(
         self: &Arc<Self>,
-        sid: ParticipantSid,
+        sid: (ProjectId, ParticipantSid),
         permit: Option<Permit>,
     ) -> Result<Reservation, TurnError> {
         if !self.settings.open.load(Ordering::Relaxed) {
@@ -289,7 +290,7 @@ impl TurnPolicy for Account {
                 .inspect(Permit::mark_authenticated)
         });
         let reservation = self.server.reserve(
-            user.sid.clone(),
+            (user.project.clone(), user.sid.clone()),
             permit.transpose().map_err(|_| TurnError::Quota)?,
         )?;
         self.login = Some((name.to_owned(), user));

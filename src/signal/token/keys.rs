@@ -91,6 +91,15 @@ impl Keys {
         Some((key.project.clone(), catalog.cipher.open(&key.secret)?))
     }
 
+    /// Whether the catalog has `key`, but its project is suspended.
+    pub(super) fn is_suspended(&self, key: &str) -> bool {
+        self.state().is_some_and(|state| {
+            state
+                .api_key(key)
+                .is_some_and(|key| !state.is_active(&key.project))
+        })
+    }
+
     /// Returns the secret of a key of the configuration.
     #[must_use]
     pub fn configured_secret(&self, key: &str) -> Option<String> {
@@ -112,7 +121,13 @@ impl Keys {
     /// one of the configuration, or else the oldest. A suspended project still signs its last webhooks.
     #[must_use]
     pub fn signer(&self, project: &ProjectId, key: &str) -> Option<(String, String)> {
-        let is_named = |name: &str| key.is_empty() || name == key;
+        // A webhook outlasts the rotation of the key that it names.
+        let entry = self
+            .state()
+            .and_then(|state| state.entry(&EntryKind::ApiKey.key(key.into())).cloned());
+        let is_gone =
+            entry.is_some_and(|entry| entry.is_deleted && entry.value.project() == *project);
+        let is_named = |name: &str| key.is_empty() || is_gone || name == key;
         let pairs = self.configured.load();
         if project.is_default()
             && let Some(pair) = pairs.iter().find(|(name, _)| is_named(name))

@@ -60,6 +60,12 @@ pub(crate) fn verify_for_resume(
     if *is_signed == 1 && keys.secret_of(&claims).is_some() {
         return None;
     }
+    if keys
+        .state()
+        .is_some_and(|state| !state.is_active(&claims.project))
+    {
+        return None;
+    }
     check_times(&claims, now).ok()?;
     Some((claims, session.name().into()))
 }

@@ -85,6 +85,34 @@ def test_deleted_key_admits_nobody_at_once_but_its_session_resumes(cluster, acme
     play(room, scenario, acme)
 
 
+def test_webhook_outlasts_the_key_that_it_names(acme):
+    async def scenario():
+        successor, port = acme.with_new_key(), free_port()
+        acme.set("--allow-private-addresses")
+        added = cli(acme.cluster, "project", "webhook", "add", acme.name, f"http://127.0.0.1:{port}/", "--signing-key", acme.key)
+        cli(acme.cluster, "project", "key", "delete", acme.name, acme.key)
+        async with ProjectReceiver(successor).at(port):
+            assert (await asyncio.to_thread(cli, acme.cluster, "project", "webhook", "test", acme.name, added["id"]))["delivered"]
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+def test_thawed_node_refuses_a_key_that_was_deleted_meanwhile(room):
+    async def scenario(run):
+        jwt = acme.signed(video={"roomList": True})
+        with cluster.node(3).frozen():
+            await asyncio.to_thread(cli, cluster, "project", "key", "delete", acme.name, acme.key)
+            # The call waits in the node's socket, and so races with the log.
+            listing = asyncio.create_task(at(run, 3).api("ListRooms", jwt=jwt))
+            await asyncio.sleep(0.2)
+        assert await listing == UNAUTHENTICATED
+
+    with running() as cluster:
+        acme = Project.create(cluster, "acme")
+        play(room, scenario, acme)
+
+
 def test_imported_key_works_on_every_node_and_takes_no_key_of_another_project(cluster, acme, beta, room, tmp_path):
     file = tmp_path / "secret"
     contents = {"plain": IMPORTED_SECRET.encode(), "windows": codecs.BOM_UTF8 + f"{IMPORTED_SECRET}\r\n".encode()}
@@ -103,7 +131,7 @@ def test_imported_key_works_on_every_node_and_takes_no_key_of_another_project(cl
     cli(cluster, "project", "key", "delete", acme.name, "plain")
     for key in KEY, acme.key, "plain":
         assert "exists" in refusal(cluster, "project", "key", "create", beta.name, "--api-key", key, "--secret-file", file)
-    for content in "", "short", f"{IMPORTED_SECRET}\n{IMPORTED_SECRET}":
+    for content in "", "short", f"{IMPORTED_SECRET}\n{IMPORTED_SECRET}", f'"{IMPORTED_SECRET}" ', f"new: {IMPORTED_SECRET}":
         file.write_text(content)
         assert "secret" in refusal(cluster, "project", "key", "create", beta.name, "--api-key", "new", "--secret-file", file)
     assert keys_of(beta) == [beta.key]
@@ -152,7 +180,7 @@ def test_deletion_needs_a_confirmation_during_calls_and_leaves_nothing(cluster, 
         acme.add_webhook(free_port())
         stream_key = (await run.create_records("+15550111"))["stream_key"]
         anna = await signal(run, "anna")
-        assert "1 participants" in (asked := refusal(cluster, "project", "delete", acme.name)) and "--yes" in asked
+        assert "has open rooms (1)" in (asked := refusal(cluster, "project", "delete", acme.name)) and "--yes" in asked
         assert answer_at_a_terminal(cluster, acme, "").returncode == 1
         assert await run.identities() == {"anna": anna.sid}
 

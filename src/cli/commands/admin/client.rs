@@ -122,7 +122,7 @@ pub(super) struct Client {
     token: Option<MetadataValue<Ascii>>,
     project: Option<MetadataValue<Ascii>>,
     is_encrypted: bool,
-    consistency: proto::Consistency,
+    pub(super) consistency: proto::Consistency,
 }
 
 impl Client {

@@ -292,7 +292,7 @@ fn with_details(project: proto::Project) -> (proto::Project, String) {
         (
             "state bytes",
             format!(
-                "{} of {}",
+                "{}; limit: {}",
                 project.state_bytes,
                 max(project.max_state_bytes)
             ),

@@ -76,7 +76,9 @@ pub(super) async fn execute(
             (json::render("AdminToken", &token), text)
         }
         TokenCommand::List => {
-            let request = proto::ListAdminTokensRequest {};
+            let request = proto::ListAdminTokensRequest {
+                consistency: client.consistency.into(),
+            };
             let list = client
                 .call(request, async |mut to, request| {
                     to.list_admin_tokens(request).await
@@ -98,7 +100,11 @@ pub(super) async fn execute(
                 .await?;
             (
                 json::render("AdminToken", &token),
-                format!("Token {} is deleted.\n", token.name),
+                format!(
+                    "Token {} (project: {}) is deleted.\n",
+                    token.name,
+                    cells(&token)[2]
+                ),
             )
         }
     })

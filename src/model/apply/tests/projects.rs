@@ -113,8 +113,6 @@ fn deletion_takes_all_records_and_wins_over_a_key_from_another_region() {
     replica.done(egress("EG_1", Stage::Ended));
     replica.done(egress("EG_2", Stage::Active));
     replica.done(CatalogCommand::Delete(Value::Project(project(Limits::default())).key()).into());
-    assert_eq!(replica.state.operations().len(), 1);
-    replica.done(egress("EG_2", Stage::Ended));
     assert_eq!(
         replica.refused(add(key("refused"))),
         Rejection::EntryNotFound(EntryKind::Project)
@@ -132,7 +130,10 @@ fn deletion_takes_all_records_and_wins_over_a_key_from_another_region() {
 
     let state = &replica.state;
     assert!(state.catalog().values().all(|entry| entry.is_deleted));
-    assert!(state.operations().is_empty());
+    assert_eq!(
+        Vec::from_iter(state.operations().values().map(|one| &one.stage)),
+        [&Stage::Active]
+    );
     assert_eq!(decode_snapshot(&encode_snapshot(state)).as_ref(), Ok(state));
 }
 
@@ -231,4 +232,37 @@ fn full_outbox_takes_from_the_project_with_the_most() {
         (outbox.dropped, outbox.queues[&victim].events.len()),
         (5, 5)
     );
+}
+
+#[test]
+fn later_change_by_the_projects_admin_in_another_region_undoes_no_suspension() {
+    let entry = |at, project| Entry {
+        value: Value::Project(project),
+        written_at: UnixMillis(at),
+        is_deleted: false,
+    };
+    let suspended = Project {
+        is_suspended: true,
+        governed_at: UnixMillis(5),
+        ..project(Limits::default())
+    };
+    let own = Project {
+        auto_create: Some(true),
+        ..project(Limits::default())
+    };
+    assert!(entry(5, suspended).supersedes(&entry(9, own)));
+}
+
+#[test]
+fn deleted_keys_count_towards_a_limit() {
+    let mut replica = with_project(Limits::default());
+    for number in 0..10 * limit::API_KEYS_MAX {
+        let key = key(&number.to_string());
+        replica.done(add(key.clone()));
+        replica.done(CatalogCommand::Delete(key.key()).into());
+    }
+    assert!(matches!(
+        replica.refused(add(key("one more"))),
+        Rejection::LimitExceeded(_)
+    ));
 }

@@ -168,7 +168,7 @@ fn check_role(access: &Access, method: &str) -> Result<(), Status> {
         Some(_) => return Ok(()),
     };
     Err(Status::permission_denied(format!(
-        "{method} needs {needed}, which the token {:?} is not for",
+        "the token {:?} may not call {method}, which needs {needed}",
         access.name()
     )))
 }

@@ -61,7 +61,7 @@ impl AdminService {
     /// Returns a state with all acknowledged changes of the catalog, also those of the other reachable regions.
     pub(super) async fn read_catalog(&self) -> Result<Arc<State>, Status> {
         let read = self.remote().read().await;
-        read.map_err(|error| Status::unavailable(error.to_string()))
+        read.map_err(|error| Status::unavailable(format!("the call had no effect: {error}")))
     }
 
     /// Commits a change, and returns once each reachable node of the region acts on it.
@@ -185,12 +185,15 @@ impl AdminService {
 
     async fn edit_project(
         &self,
-        id: &ProjectId,
+        (id, is_by_operator): (&ProjectId, bool),
         edit: impl FnOnce(&mut Project),
     ) -> Result<proto::Project, Status> {
         let state = self.read_catalog().await?;
         let mut project = record_of(&state, id)?.clone();
         edit(&mut project);
+        if is_by_operator {
+            project.governed_at = self.context.group.time().above(Some(project.governed_at));
+        }
         let value = Value::Project(project);
         let written_at = state.entry(&value.key()).map(|entry| entry.written_at);
         self.change_catalog(CatalogCommand::Replace(
@@ -252,7 +255,7 @@ impl AdminService {
                 project.sip_numbers = given.numbers;
             }
         };
-        let project = self.edit_project(&id, edit).await?;
+        let project = self.edit_project((&id, access.is_operator()), edit).await?;
         info!(project = %id, "project changed by an operator");
         Ok(project)
     }
@@ -263,7 +266,7 @@ impl AdminService {
         is_suspended: bool,
     ) -> Result<proto::Project, Status> {
         let project = self
-            .edit_project(id, |project| project.is_suspended = is_suspended)
+            .edit_project((id, true), |project| project.is_suspended = is_suspended)
             .await?;
         info!(project = %id, is_suspended, "project changed by an operator");
         Ok(project)
@@ -280,10 +283,7 @@ impl AdminService {
         let calls = match last.rooms {
             0 if state.regions.others().next().is_none() || is_suspended => None,
             0 => Some("may have calls in other regions".to_owned()),
-            rooms => Some(format!(
-                "has {} participants in {rooms} rooms",
-                last.participants
-            )),
+            rooms => Some(format!("has open rooms ({rooms})")),
         };
         if let Some(calls) = calls
             && !request.end_calls

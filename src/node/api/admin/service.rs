@@ -458,7 +458,7 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::ListApiKeysRequest>,
     ) -> Result<Response<proto::ListApiKeysResponse>, Status> {
-        self.api_keys(&scoped(request).0).await.map(Response::new)
+        self.api_keys(scoped(request)).await.map(Response::new)
     }
 
     async fn delete_api_key(
@@ -479,7 +479,7 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::ListProjectWebhooksRequest>,
     ) -> Result<Response<proto::ListProjectWebhooksResponse>, Status> {
-        self.project_webhooks(&scoped(request).0)
+        self.project_webhooks(scoped(request))
             .await
             .map(Response::new)
     }
@@ -511,7 +511,7 @@ impl Admin for AdminService {
         &self,
         request: Request<proto::ListAdminTokensRequest>,
     ) -> Result<Response<proto::ListAdminTokensResponse>, Status> {
-        self.admin_tokens(&Access::of(&request))
+        self.admin_tokens(&Access::of(&request), request.get_ref())
             .await
             .map(Response::new)
     }

@@ -59,6 +59,11 @@ impl AdminService {
         access: Access,
         (project, request): (ProjectId, proto::WatchRequest),
     ) -> Result<Changes, Status> {
+        if !access.is_operator() && self.streams.permits.available_permits() <= STREAMS_MAX / 4 {
+            return Err(Status::resource_exhausted(
+                "the remaining watch streams are for the admins of all projects",
+            ));
+        }
         let permit = Arc::clone(&self.streams.permits).try_acquire_owned();
         let permit = permit.map_err(|_| {
             Status::resource_exhausted(format!("{STREAMS_MAX} watch streams are open already"))

@@ -81,8 +81,9 @@ impl AdminService {
     pub(super) async fn admin_tokens(
         &self,
         access: &Access,
+        request: &proto::ListAdminTokensRequest,
     ) -> Result<proto::ListAdminTokensResponse, Status> {
-        let state = self.read_catalog().await?;
+        let state = self.applied(request.consistency).await?.state;
         let mut tokens = Vec::from_iter(reachable(&state, access).map(describe));
         tokens.sort_by(|one, other| (&one.project, &one.name).cmp(&(&other.project, &other.name)));
         Ok(proto::ListAdminTokensResponse { tokens })

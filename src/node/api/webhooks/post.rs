@@ -1,13 +1,14 @@
 //! Signs one webhook event, posts it, and reports the outcome.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use flotilla_config::Webhooks;
 use flotilla_control::webhooks::Outcome;
-use flotilla_model::id::UnixMillis;
+use flotilla_model::id::{ProjectId, UnixMillis};
 use flotilla_model::webhook::{QueuedEvent, Receiver};
 use flotilla_signal::api::webhook;
 use http::{Uri, header, response};
@@ -25,6 +26,8 @@ const AGE_MS_MAX: u64 = 24 * 3600 * 1000;
 /// Maximum concurrent requests to all per-room webhook URLs, so that they cannot exhaust file
 /// descriptors.
 const ROOM_POSTS_MAX: usize = 128;
+/// How many of those one project may use, unless it is the default one.
+const PROJECT_POSTS_MAX: usize = ROOM_POSTS_MAX / 4;
 
 /// Sends webhook events as HTTP POST requests.
 pub struct Poster {
@@ -39,6 +42,8 @@ pub struct Poster {
     /// Concurrency limits for per-room webhook URLs: one for healthy receivers and one for failing
     /// receivers.
     room_posts: [Semaphore; 2],
+    /// Each project's part of those, while it has a post.
+    project_posts: Mutex<HashMap<(ProjectId, bool), Weak<Semaphore>>>,
 }
 
 /// The limits and the connection pool for one kind of receiver.
@@ -72,6 +77,7 @@ impl Poster {
             configured: profile(config.clone(), 120, 512),
             per_room: profile(config.for_rooms(), 40, 16),
             confined: profile(config.for_projects(), 40, 16),
+            project_posts: Mutex::default(),
             room_posts: [ROOM_POSTS_MAX; 2].map(Semaphore::new),
         })
     }
@@ -88,6 +94,14 @@ impl Poster {
         event: &QueuedEvent,
         is_failing: bool,
     ) -> (Outcome, String) {
+        let _of_project = match receiver.project.clone() {
+            Some(project) => self
+                .posts_of((project, is_failing))
+                .acquire_owned()
+                .await
+                .ok(),
+            None => None,
+        };
         let _permit = if self.is_configured(receiver) {
             None
         } else {
@@ -166,6 +180,19 @@ impl Poster {
         }
     }
 
+    fn posts_of(&self, key: (ProjectId, bool)) -> Arc<Semaphore> {
+        let mut all = self
+            .project_posts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let posts = Arc::new(Semaphore::new(PROJECT_POSTS_MAX));
+            all.retain(|_, one| one.strong_count() > 0);
+            all.insert(key, Arc::downgrade(&posts));
+            posts
+        })
+    }
+
     fn is_configured(&self, receiver: &Receiver) -> bool {
         self.sessions.group.state().outbox.is_configured(receiver)
     }
@@ -199,7 +226,10 @@ impl Poster {
         let token =
             webhook::authorization(&body, (&project, key), config, UnixMillis(wall_clock_ms()))
                 .ok()
-                .with_context(|| format!("project {project} has no API key {key:?} on this node"))
+                .with_context(|| match key {
+                    "" => format!("project {project} has no API key"),
+                    key => format!("this node has no API key {key:?} of project {project}"),
+                })
                 .map_err(PostError::NotSent)?;
         let profile = self.profile(receiver);
         let client = profile

@@ -344,7 +344,7 @@ pub(in crate::api) fn dispatch(
     let claims = Claims {
         room_preset: response.room_preset.clone(),
         room_config: room_config.and_then(|json| serde_json::from_slice(&json).ok()),
-        ..project::claims(names, &response.participant_attributes)
+        ..project::claims(context, names, &response.participant_attributes)
     };
     response.token = worker::token(
         context,

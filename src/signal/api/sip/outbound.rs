@@ -64,7 +64,7 @@ pub(super) fn dial(request: &ApiRequest<'_>, ids: &mut IdSource) -> Result<Call,
             &body.participant_name,
             &body.participant_metadata,
         ];
-        let claims = super::project::claims(names, &body.participant_attributes);
+        let claims = super::project::claims(context, names, &body.participant_attributes);
         body.token = worker::token(context, &room, claims)?;
         let callee = Callee {
             identity: body.participant_identity.as_str().into(),
@@ -264,7 +264,7 @@ pub(super) fn transfer(request: &ApiRequest<'_>, _: &mut IdSource) -> Result<Cal
             Some(one) => one
                 .attributes
                 .get(CALL_ID)
-                .filter(|id| !super::project::is_foreign_call(context, one, id))
+                .filter(|id| super::project::owns_call(context, one, id))
                 .cloned()
                 .ok_or_else(|| invalid("the participant has no SIP call"))?,
             // A successful transfer ends the call.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::slice;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_model::catalog::{EntryKind, Value};
 use flotilla_model::id::ProjectId;
 use flotilla_model::participant::Participant;
@@ -12,6 +13,9 @@ use super::inbound::CALL_ID;
 use crate::api::step::Context;
 use crate::api::{ApiError, ensure};
 use crate::token::{Claims, VideoGrant};
+
+/// The attribute with which a node certifies that a call belongs to its participant's project.
+const PROOF: &str = "flotilla.sipCall";
 
 /// Returns the hashes of the called numbers and of the trunks that a record is for.
 fn filters(value: &Value) -> Option<[&BTreeSet<u64>; 2]> {
@@ -67,15 +71,20 @@ pub(super) fn check_numbers(context: Context<'_>, numbers: &[String]) -> Result<
 
 /// Returns the claims of a call's participant.
 pub(super) fn claims(
+    context: Context<'_>,
     [identity, name, metadata]: [&String; 3],
     attributes: &HashMap<String, String>,
 ) -> Claims {
+    let call = attributes.get(CALL_ID).map_or("", String::as_str);
+    let proof =
+        (context.config.cipher).seal_with(&proven(&context.config.project, call), Vec::new());
+    let proof = (PROOF.to_owned(), BASE64_STANDARD.encode(proof));
     Claims {
         sub: identity.clone(),
         name: name.clone(),
         metadata: metadata.clone(),
         kind: "sip".to_owned(),
-        attributes: attributes.clone().into_iter().collect(),
+        attributes: attributes.clone().into_iter().chain([proof]).collect(),
         video: Some(VideoGrant {
             can_update_own_metadata: Some(true),
             ..VideoGrant::default()
@@ -84,11 +93,90 @@ pub(super) fn claims(
     }
 }
 
-/// Whether a participant of another project had the call `id` before `claimant`. Any token can set that attribute.
-pub(super) fn is_foreign_call(context: Context<'_>, claimant: &Participant, id: &String) -> bool {
-    let rooms = context.state.rooms.values();
-    let others = rooms.filter(|room| !room.name.is_in(&context.config.project));
-    let mut participants = others.flat_map(|room| room.participants.values());
-    participants
-        .any(|one| one.attributes.get(CALL_ID) == Some(id) && one.joined_at < claimant.joined_at)
+/// Whether the call `id` belongs to the caller's project. Any token can set the attribute with the id.
+pub(super) fn owns_call(context: Context<'_>, participant: &Participant, id: &str) -> bool {
+    let project = &context.config.project;
+    let proof = || {
+        BASE64_STANDARD
+            .decode(participant.attributes.get(PROOF)?)
+            .ok()
+    };
+    project.is_default()
+        || proof().is_some_and(|proof| {
+            context
+                .config
+                .cipher
+                .open_with(&proven(project, id), &proof)
+                .is_some()
+        })
+}
+
+fn proven(project: &ProjectId, call: &str) -> Vec<u8> {
+    format!("SIP call {project} {call}").into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_model::State;
+    use flotilla_model::command::{Command, LoggedCommand};
+    use flotilla_model::fixture::{join_of, node};
+    use flotilla_model::id::{RequestId, UnixMillis};
+
+    use super::*;
+
+    #[test]
+    fn copied_attributes_give_no_other_project_a_call() {
+        let base = crate::fixture::config();
+        let [own, other] =
+            [0, u64::MAX].map(|random| base.for_project(&ProjectId::generate(random)).into_owned());
+        let now = UnixMillis(1);
+        let mut state = State::default();
+        let attributes = [(CALL_ID.to_owned(), "SCL_1".to_owned())].into();
+        let mut join = join_of("r", "phone", 1);
+        join.attributes = claims(
+            Context {
+                state: &state,
+                config: &own,
+                now,
+            },
+            [&String::new(); 3],
+            &attributes,
+        )
+        .attributes;
+        for (request, command) in (0..).zip([Command::PutNode(node(1)), Command::Join(join.into())])
+        {
+            let entry = LoggedCommand {
+                at: now,
+                request: RequestId(request),
+                command,
+                origin: None,
+            };
+            state.apply(&entry).result.expect("is accepted");
+        }
+        let phone = state
+            .rooms
+            .values()
+            .flat_map(|room| room.participants.values())
+            .next()
+            .expect("has joined");
+        let owns = |config, call| {
+            owns_call(
+                Context {
+                    state: &state,
+                    config,
+                    now,
+                },
+                phone,
+                call,
+            )
+        };
+        assert_eq!(
+            [
+                owns(&own, "SCL_1"),
+                owns(&own, "SCL_2"),
+                owns(&other, "SCL_1")
+            ],
+            [true, false, false]
+        );
+    }
 }

@@ -106,7 +106,9 @@ pub(super) async fn key(port: &PortArgs, command: KeyCommand) -> anyhow::Result<
         }
         KeyCommand::List(named) => {
             let client = named.connect(port).await?;
-            let request = proto::ListApiKeysRequest {};
+            let request = proto::ListApiKeysRequest {
+                consistency: client.consistency.into(),
+            };
             let list = client
                 .call(request, async |mut to, request| {
                     to.list_api_keys(request).await
@@ -173,7 +175,9 @@ pub(super) async fn webhook(
         }
         WebhookCommand::List(named) => {
             let client = named.connect(port).await?;
-            let request = proto::ListProjectWebhooksRequest {};
+            let request = proto::ListProjectWebhooksRequest {
+                consistency: client.consistency.into(),
+            };
             let list = client
                 .call(request, async |mut to, request| {
                     to.list_project_webhooks(request).await

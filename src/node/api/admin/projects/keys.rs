@@ -30,6 +30,8 @@ fn check_import(key: &str, secret: &str) -> Result<(), Status> {
         "an API key has 1 to 256 ASCII characters, and no space"
     } else if !SECRET_BYTES.contains(&secret.len()) || secret.contains(char::is_control) {
         "a secret is one line of 32 to 1024 bytes"
+    } else if secret.starts_with(['"', '\'']) || secret.starts_with(&format!("{key}:")) {
+        "give the secret alone, without quotes and without its key"
     } else {
         return Ok(());
     };
@@ -58,9 +60,12 @@ impl AdminService {
             project: project.clone(),
             secret: self.context.cipher.seal(&secret),
         });
-        if self.read_catalog().await?.entry(&value.key()).is_some()
-            || self.context.keys.configured_secret(&key).is_some()
-        {
+        if self.context.keys.configured_secret(&key).is_some() {
+            return Err(Status::already_exists(format!(
+                "the API key {key:?} exists in the configuration: first remove it there, on each node"
+            )));
+        }
+        if self.read_catalog().await?.entry(&value.key()).is_some() {
             return Err(taken());
         }
         self.change_catalog(CatalogCommand::Create(value.clone()))
@@ -80,9 +85,10 @@ impl AdminService {
 
     pub(in crate::api::admin) async fn api_keys(
         &self,
-        project: &ProjectId,
+        (project, request): (ProjectId, proto::ListApiKeysRequest),
     ) -> Result<proto::ListApiKeysResponse, Status> {
-        let state = self.read_catalog().await?;
+        let project = &project;
+        let state = self.applied(request.consistency).await?.state;
         let pairs = self.context.keys.pairs();
         let pairs = if project.is_default() {
             &pairs[..]
@@ -118,12 +124,6 @@ impl AdminService {
             .find(|entry| entry.value.name() == name);
         let entry = entry
             .ok_or_else(|| Status::not_found(format!("the project has no API key {name:?}")))?;
-        if let Some(signed) = state
-            .webhooks_in(&project)
-            .find(|one| one.webhook.receiver.api_key == *name)
-        {
-            tracing::warn!(%project, webhook = %signed.id, "a webhook has lost its signing key; add it again with another");
-        }
         self.change_catalog(CatalogCommand::Delete(entry.value.key()))
             .await?;
         info!(%project, key = name, "API key deleted by an operator");

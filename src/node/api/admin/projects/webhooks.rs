@@ -72,7 +72,10 @@ impl AdminService {
             .is_none()
         {
             return Err(Status::failed_precondition(
-                "the project lacks the API key that would sign the events",
+                match &*webhook.receiver.api_key {
+                    "" => "the project needs an API key first, which signs the events".to_owned(),
+                    key => format!("the project lacks the API key {key:?}"),
+                },
             ));
         }
         let added = ProjectWebhook {
@@ -88,9 +91,10 @@ impl AdminService {
 
     pub(in crate::api::admin) async fn project_webhooks(
         &self,
-        project: &ProjectId,
+        (project, request): (ProjectId, proto::ListProjectWebhooksRequest),
     ) -> Result<proto::ListProjectWebhooksResponse, Status> {
-        let state = self.read_catalog().await?;
+        let project = &project;
+        let state = self.applied(request.consistency).await?.state;
         let webhooks = state.webhooks_in(project).map(describe).collect();
         Ok(proto::ListProjectWebhooksResponse { webhooks })
     }
