@@ -106,7 +106,7 @@ def test_thawed_node_refuses_a_key_that_was_deleted_meanwhile(room):
             # The call waits in the node's socket, and so races with the log.
             listing = asyncio.create_task(at(run, 3).api("ListRooms", jwt=jwt))
             await asyncio.sleep(0.2)
-        assert await listing == UNAUTHENTICATED
+        assert await listing == "401 unauthenticated"
 
     with running() as cluster:
         acme = Project.create(cluster, "acme")
