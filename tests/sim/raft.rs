@@ -85,7 +85,10 @@ pub struct Replica {
     state: State,
     published: Arc<State>,
     members: Members,
+    /// The start of the election timer, which the replica's own pre-vote also restarts.
     last_contact: Time,
+    /// The start of the leader's lease. As in openraft, only the leader's messages renew it.
+    leader_contact: Time,
     timeout: u64,
     beat: Time,
     round: u64,
@@ -126,6 +129,7 @@ impl Replica {
             state,
             members,
             last_contact: Time(0),
+            leader_contact: Time(0),
             timeout: ELECTION.1,
             beat: Time(0),
             round: 0,
@@ -664,6 +668,7 @@ impl Replica {
         }
         self.leader = Some(from);
         self.last_contact = now;
+        self.leader_contact = now;
         true
     }
 

@@ -84,7 +84,7 @@ impl Replica {
         let is_newer = (last.1, last.0) >= current;
         let led = self.leader.is_some()
             && self.leader != exited_leader
-            && (self.role == Role::Leader || now - self.last_contact < ELECTION.1);
+            && (self.role == Role::Leader || now - self.leader_contact < ELECTION.1);
         if pre {
             let message = RaftMessage::Voted {
                 term: self.term,
@@ -162,5 +162,35 @@ impl Replica {
             }
         }
         self.reads.retain(|read| !is_sure(read));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Members;
+    use crate::time::{ms, secs};
+
+    #[test]
+    fn only_the_leader_renews_its_lease() {
+        let members = Members {
+            voters: BTreeSet::from([1, 2, 3]),
+            learners: BTreeSet::new(),
+        };
+        let mut replica = Replica::new(3, members, None);
+        let mut rng = Rng::new(1);
+        let grants = |replica: &mut Replica, now| {
+            let mut out = Vec::new();
+            replica.vote(Time(now), 2, 2, (0, 0), true, None, &mut out);
+            matches!(
+                out[..],
+                [Out::Send(2, RaftMessage::Voted { granted: true, .. })]
+            )
+        };
+        replica.follow(Time(0), 1, 1, &mut rng, &mut Vec::new());
+        assert!(!grants(&mut replica, ms(100)));
+        replica.tick(Time(secs(1)), &mut rng, &mut Vec::new());
+        assert_eq!(replica.role, Role::PreCandidate);
+        assert!(grants(&mut replica, secs(1)));
     }
 }
