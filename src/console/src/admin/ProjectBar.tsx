@@ -3,9 +3,9 @@
 import { Code } from '@connectrpc/connect';
 import { useEffect, useRef, useState } from 'react';
 
-import { admin, UNSCOPED, useFirstProjects, useProject } from './api';
+import { useFirstProjects, useProject } from './api';
 import { Name, State } from './elements';
-import { List } from './List';
+import { ProjectList } from './ProjectList';
 import { Link, useRoute } from './route';
 
 /** Another project does not have the room that these views show. */
@@ -51,15 +51,8 @@ function Choices({ view, onClose }: { view: string; onClose: () => void }) {
   );
   return (
     <dialog ref={dialog} aria-label="Select a project" onClose={cancel}>
-      <List
+      <ProjectList
         id="choices"
-        title="Projects"
-        hint="Name or id"
-        empty="No project exists."
-        scope={UNSCOPED}
-        method={admin.listProjects}
-        field="projects"
-        keyOf={({ id }) => id}
         columns={[
           ['Name', linkTo],
           ['Id', ({ id }) => <small>{id}</small>, 'number'],

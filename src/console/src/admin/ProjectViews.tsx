@@ -6,7 +6,8 @@ import { Action } from './Action';
 import { admin, OWN_NODE, UNSCOPED, useProject, type proto } from './api';
 import { Heading, Loaded, Name, State } from './elements';
 import { NameField, textOf } from './fields';
-import { List, type Column } from './List';
+import type { Column } from './List';
+import { ProjectList } from './ProjectList';
 import { Keys, ProjectWebhooks, Tokens } from './ProjectRecords';
 import { isDefault, Limits, Settings, USAGE } from './ProjectSettings';
 import { useRights } from './rights';
@@ -41,17 +42,7 @@ export function ProjectsView() {
           </Action>
         )}
       </Heading>
-      <List
-        id="projects"
-        title="Projects"
-        hint="Name or id"
-        empty="No project exists."
-        scope={UNSCOPED}
-        method={admin.listProjects}
-        field="projects"
-        keyOf={({ id }) => id}
-        columns={COLUMNS}
-      />
+      <ProjectList id="projects" columns={COLUMNS} />
       {isOperator && <Tokens />}
     </>
   );
