@@ -132,6 +132,7 @@ setup: need-node+python ## install the Debian packages and SDKs for `make test-s
 
 unit-system: setup build ## run the Rust tests in `system` modules, harness unit tests and doc tests
 	cargo test $(OPTIMISED) $(SYSTEM_TESTS) --no-fail-fast -- system::
+	cargo test $(UNPRIVILEGED) --lib -- system::
 	cargo test $(HARNESSES) --no-fail-fast -- --skip system::
 	cargo test $(WORKSPACE) --doc
 

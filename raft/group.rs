@@ -62,7 +62,7 @@ pub(crate) struct Core {
     pub(crate) has_heard_leader: AtomicBool,
     pub(crate) network: Network,
     pub(crate) raft: Raft,
-    storage: Storage,
+    pub(crate) storage: Storage,
     owns_storage: bool,
     pub(crate) history: Arc<History>,
     pub(crate) pending: Arc<Pending>,

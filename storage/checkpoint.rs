@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use sled::IVec;
@@ -16,6 +16,7 @@ use sled::IVec;
 use crate::database::{self, Database, Write, panic_text};
 use crate::fault::{Activity, HealthCell, StoreError};
 use crate::keys::GroupId;
+use crate::lock;
 use crate::tree::SharedTree;
 
 /// A simulated journal checkpoint completes after fewer than this many commits.
@@ -74,13 +75,16 @@ pub(crate) struct CheckpointMark {
 
 impl Backlog {
     /// Creates an empty memtable and spawns the thread that flushes memtables to the database.
-    pub(crate) fn start(database: Database, health: Arc<HealthCell>) -> std::io::Result<Self> {
-        let tree = database.reader();
+    pub(crate) fn start(
+        database: Arc<Mutex<Database>>,
+        health: Arc<HealthCell>,
+    ) -> std::io::Result<Self> {
+        let tree = lock(&database).reader();
         let (work, memtables) = sync_channel(1);
         let (report, outcomes) = sync_channel(1);
         let thread = std::thread::Builder::new()
             .name("storage-checkpoint".into())
-            .spawn(move || run(database, &memtables, &report, &health))?;
+            .spawn(move || run(&database, &memtables, &report, &health))?;
         Ok(Self {
             active: Memtable::new(),
             active_bytes: 0,
@@ -234,12 +238,13 @@ impl Drop for Backlog {
 }
 
 fn run(
-    mut database: Database,
+    database: &Mutex<Database>,
     memtables: &Receiver<Arc<Memtable>>,
     report: &SyncSender<Result<(), StoreError>>,
     health: &HealthCell,
 ) {
     while let Ok(writes) = memtables.recv() {
+        let mut database = lock(database);
         let mut is_repeat = false;
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             health.repeat(Activity::Checkpoint, || {
@@ -281,7 +286,7 @@ mod tests {
             disk: Disk::System,
         };
         let database = Database::open(&layout, false).expect("a fresh folder");
-        let started = Backlog::start(database, Arc::new(HealthCell::new()));
+        let started = Backlog::start(Arc::new(Mutex::new(database)), Arc::new(HealthCell::new()));
         let mut backlog = started.expect("a thread");
         let write = |number: usize| {
             (

@@ -58,6 +58,8 @@ pub(crate) struct Database {
     folder: PathBuf,
     /// The descriptor for fdatasync. `None` under simulation.
     file: Option<File>,
+    /// Whether `folder` has a copy that `tree` is not yet an instance of.
+    is_replaced: bool,
     #[cfg(any(test, feature = "planted-bugs"))]
     plant: Option<crate::fault::Plant>,
     #[cfg(any(test, feature = "planted-bugs"))]
@@ -119,6 +121,7 @@ impl Database {
             tree: SharedTree::new(Tree::Simulated(disk.clone())),
             folder: layout.database(),
             file: None,
+            is_replaced: false,
             #[cfg(any(test, feature = "planted-bugs"))]
             plant: None,
             #[cfg(any(test, feature = "planted-bugs"))]
@@ -172,7 +175,40 @@ impl Database {
             return Err(corruption(&Key::Marker, RecordError::Missing));
         }
         self.file = reopened.file;
+        self.is_replaced = false;
         self.tree.replace(Some(tree));
+        Ok(())
+    }
+
+    /// Replaces the database by a copy of its present records, because sled keeps the bytes of deleted ones.
+    ///
+    /// The two folders swap atomically, and the next open removes the one that is left over.
+    pub(crate) fn rewrite(&mut self, layout: &Layout) -> Result<(), OpenError> {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+
+        let spare = layout.database_in_creation();
+        let remove = || fs::remove_dir_all(&spare).map_err(failed("cannot remove", &spare));
+        if spare.exists() {
+            remove()?;
+        }
+        let records: Result<Vec<_>, _> = self.tree.get()?.range(..).collect();
+        let records = records.map_err(|error| sled_failed("read", &error))?;
+        open_sled(&spare)?.store(records.iter().map(|(key, record)| (key, Some(&record[..]))))?;
+        sync_tree(&spare)?;
+        renameat_with(CWD, &spare, CWD, &self.folder, RenameFlags::EXCHANGE)
+            .map_err(|error| failed("cannot swap", &spare)(error.into()))?;
+        // From here on, the old instance must not take a write.
+        self.is_replaced = true;
+        self.adopt_copy()?;
+        remove()
+    }
+
+    fn adopt_copy(&mut self) -> Result<(), OpenError> {
+        let copy = open_sled(&self.folder)?;
+        sync_tree(&self.folder)?;
+        self.tree.replace(Some(copy.tree.get()?));
+        self.file = copy.file;
+        self.is_replaced = false;
         Ok(())
     }
 
@@ -187,6 +223,9 @@ impl Database {
             while held.load(std::sync::atomic::Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(1));
             }
+        }
+        if self.is_replaced {
+            return Err(StoreError::Io("the rewritten database is not open".into()));
         }
         let tree = self.tree.get()?;
         let mut bytes = 0;
@@ -345,6 +384,7 @@ fn open_sled(path: &Path) -> Result<Database, OpenError> {
         tree: SharedTree::new(Tree::Sled(tree)),
         folder: path.to_owned(),
         file: Some(file),
+        is_replaced: false,
         #[cfg(any(test, feature = "planted-bugs"))]
         plant: None,
         #[cfg(any(test, feature = "planted-bugs"))]

@@ -288,6 +288,32 @@ impl Journal {
         Ok(())
     }
 
+    /// Removes the bytes of all records. Call it right after [`Self::close`].
+    ///
+    /// One file always has the newest record, so a crash at any point leaves a valid journal.
+    pub(crate) fn wipe(&mut self) -> Result<(), StoreError> {
+        self.empty_other()?;
+        self.rotate()?;
+        self.checkpointed = self.next + 1;
+        self.append(&[])?;
+        self.empty_other()
+    }
+
+    fn empty_other(&mut self) -> Result<(), StoreError> {
+        self.release_other()?;
+        let other = 1 - self.current;
+        Arc::clone(&self.health).repeat(Activity::Commit, || {
+            let file = &self.files[other].file;
+            let emptied = file.set_len(0).and_then(|()| file.sync_all());
+            emptied.map_err(|error| self.failed("truncate", &error))
+        })?;
+        let segment = &mut self.files[other];
+        segment.position = 0;
+        segment.written = 0;
+        segment.last = None;
+        Ok(())
+    }
+
     /// Appends `writes` as one journal record and syncs it. The record also notes how much of the
     /// journal is already in the database.
     pub(crate) fn append(&mut self, writes: &[Write]) -> Result<(), StoreError> {

@@ -31,7 +31,7 @@ mod writer;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::JoinHandle;
 
 use openraft::RaftTypeConfig;
@@ -68,6 +68,8 @@ pub(crate) struct Inner {
     pub(crate) queue: Arc<Queue>,
     pub(crate) health: Arc<HealthCell>,
     tree: SharedTree,
+    /// The checkpoint thread owns it. [`Storage::scrub`] rewrites it between two checkpoints.
+    database: Weak<Mutex<Database>>,
     /// The writer and the data directory lock. The first call to `close` takes them.
     resources: Mutex<Option<(WriterMode, Option<FolderLock>)>>,
     /// The journal writer, which callers run inline under simulation. `None` if a dedicated thread
@@ -175,9 +177,12 @@ impl Storage {
         let tree = database.reader();
         #[cfg(feature = "simulation")]
         let mut inline_writer = None;
+        let mut shared = Weak::new();
         let mode = match &layout.disk {
             Disk::System => {
                 let starting = "cannot start a thread for";
+                let database = Arc::new(Mutex::new(database));
+                shared = Arc::downgrade(&database);
                 let backlog = Backlog::start(database, Arc::clone(&health))
                     .map_err(identity::failed(starting, path))?;
                 let writer = Writer::new(journal, backlog, Arc::clone(&queue), Arc::clone(&health));
@@ -206,6 +211,7 @@ impl Storage {
             queue,
             health,
             tree,
+            database: shared,
             resources: Mutex::new(Some((mode, lock))),
             #[cfg(feature = "simulation")]
             inline_writer,
@@ -286,6 +292,20 @@ impl Storage {
         file.sync_all()?;
         layout.disk.rename(&fresh, &layout.root.join(name))?;
         layout.disk.sync_folder(&layout.root)
+    }
+
+    /// Removes the bytes of purged and replaced records from all files. It blocks. Commits wait only for one
+    /// checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an I/O error, and if the file system cannot swap two folders.
+    pub fn scrub(&self) -> Result<(), OpenError> {
+        self.inner.run(Op::WipeJournal)?;
+        match self.inner.database.upgrade() {
+            Some(database) => lock(&database).rewrite(&self.inner.layout),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether the disk is simulated. If so, blocking calls must run inline, because other

@@ -65,6 +65,8 @@ pub(crate) enum Op {
     },
     /// Persists deferred writes, then waits until all journaled writes are in the database.
     Checkpoint,
+    /// Like [`Self::Checkpoint`], and then empties the journal's files.
+    WipeJournal,
 }
 
 /// A queued operation with its completion callback.
@@ -82,7 +84,7 @@ impl Job {
         match &self.op {
             Op::Append { entries, .. } => entries.bytes.len(),
             Op::Put { record, .. } | Op::Purge { record, .. } => record.len(),
-            Op::Truncate { .. } | Op::Register { .. } | Op::Checkpoint => 0,
+            Op::Truncate { .. } | Op::Register { .. } | Op::Checkpoint | Op::WipeJournal => 0,
         }
     }
 

@@ -133,14 +133,17 @@ impl Writer {
 
     /// Commits `jobs`, calls their callbacks, and starts a journal checkpoint if one is due.
     fn process_jobs(&mut self, mut jobs: Vec<Job>, closed: bool, now: Instant) {
-        let checkpoint = closed || jobs.iter().any(|job| matches!(job.op, Op::Checkpoint));
+        let wipes = jobs.iter().any(|job| matches!(job.op, Op::WipeJournal));
+        let checkpoint = closed || wipes || jobs.iter().any(|job| matches!(job.op, Op::Checkpoint));
         let outcome = self.guarded(|writer| {
             writer.commit(&mut jobs, checkpoint, now)?;
             if checkpoint {
-                writer.checkpoint()
-            } else {
-                Ok(())
+                writer.checkpoint()?;
             }
+            if wipes {
+                writer.journal.wipe()?;
+            }
+            Ok(())
         });
         for job in jobs {
             job.finish(outcome.clone());
@@ -302,7 +305,7 @@ impl Writer {
                 };
                 self.groups.insert(group, log);
             }
-            Op::Checkpoint => {}
+            Op::Checkpoint | Op::WipeJournal => {}
         }
         Ok(())
     }

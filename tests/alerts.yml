@@ -226,3 +226,22 @@ tests:
       - expr: *firing
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="FlotillaRegionWithoutBackup", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_history_failing{job="flotilla-bad"}', values: 1x20 }
+      - { series: 'flotilla_history_failing{job="flotilla-good"}', values: 0+0x20 }
+      - { series: 'flotilla_history_failing{job="flotilla-brief"}', values: 0+0x13 1 1 0+0x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaHistoryFailing", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_history_sessions_evicted_total{job="flotilla-bad"}', values: 0+0x9 200+0x10 }
+      - { series: 'flotilla_history_sessions_evicted_total{job="flotilla-good"}', values: 200+0x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaHistoryEvicting", job="flotilla-bad"}', value: 1 }]

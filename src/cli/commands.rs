@@ -70,6 +70,8 @@ enum Command {
     Admin(admin::AdminArgs),
     /// Manage projects with their API keys, webhooks and limits, through a node's admin port.
     Project(admin::project::ProjectArgs),
+    /// Find running and ended calls, print a project's usage, or erase a person, through a node's admin port.
+    History(admin::history::HistoryArgs),
     /// Test a deployment as a client does: TLS, token, WebSocket, and media over UDP, TCP and TURN. Exit with 2 if a check fails.
     Doctor(doctor::DoctorArgs),
     /// List the nodes of the cluster.
@@ -289,6 +291,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         Command::Region(command) => region::run(command),
         Command::Admin(args) => runtime()?.block_on(admin::run(args)),
         Command::Project(args) => runtime()?.block_on(admin::project::run(args)),
+        Command::History(args) => runtime()?.block_on(admin::history::run(args)),
         Command::Doctor(args) => runtime()?.block_on(doctor::run(args)),
         Command::GenerateKeys => keys::run(),
         Command::Token(command) => token::run(command),

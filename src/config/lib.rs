@@ -18,6 +18,7 @@ mod connectivity;
 mod discovery;
 mod file;
 pub mod files;
+mod history;
 pub mod keys;
 mod limit;
 pub mod reference;
@@ -39,6 +40,7 @@ pub use cluster::ClusterConfig;
 use cluster::parse_cluster;
 pub use connectivity::{Connectivity, TurnConfig};
 use file::File;
+pub use history::HistoryConfig;
 use limit::NodeFile;
 pub use limit::{LimitConfig, NodeLimits};
 pub use region::RegionConfig;
@@ -272,6 +274,8 @@ pub struct Config {
     pub bootstrap_expect: Option<u32>,
     /// How LiveKit's workers reach the nodes.
     pub bus: Option<BusConfig>,
+    /// The history of calls.
+    pub history: HistoryConfig,
     /// TLS between nodes.
     pub cluster_tls: Option<TlsFiles>,
     /// Listen address of the admin service.
@@ -531,6 +535,7 @@ impl Config {
             seeds: file.cluster.seeds,
             bootstrap_expect: file.cluster.bootstrap_expect,
             bus,
+            history: HistoryConfig::new(root.typed()?)?,
             cluster_tls: access::tls_files("cluster.tls", file.cluster.tls, true)?,
             admin_bind: address("admin.bind", file.admin.bind.as_deref(), 7891, true)?,
             admin_advertise: file.admin.advertise,

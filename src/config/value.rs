@@ -36,7 +36,7 @@ impl<'de> Deserialize<'de> for Period {
         let text = String::deserialize(deserializer).unwrap_or_default();
         parse_duration(&text).map(Self).ok_or_else(|| {
             de::Error::custom(format!(
-                "`{text}` is not a duration; write a number with one of the units ms, s, m and h, such as 5s"
+                "`{text}` is not a duration; write a number with one of the units ms, s, m, h and d, such as 5s"
             ))
         })
     }
@@ -52,7 +52,7 @@ pub(crate) fn limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize,
         .ok_or_else(|| de::Error::custom("a number is expected"))
 }
 
-/// Parses a duration in Go syntax, such as `1h30m`. Returns `None` for invalid input.
+/// Parses a duration in Go syntax, such as `1h30m`, or with `d` for days. Returns `None` for invalid input.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
@@ -78,6 +78,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
                 "s" => 1.0,
                 "m" => 60.0,
                 "h" => 3600.0,
+                "d" => 86_400.0,
                 _ => return None,
             };
         rest = &rest[end..];

@@ -33,6 +33,9 @@ const RELAY_TRACKS_MAX: usize = 1024;
 /// Maximum number of one identity's sessions in an answer.
 const SESSIONS_MAX: usize = 8;
 
+/// Maximum number of tracks of a hop in [`Hops`].
+const STORED_TRACKS_MAX: usize = 16;
+
 /// The participant of a session.
 #[derive(Clone, PartialEq, Eq, Encode, Decode, Debug)]
 pub struct Subject {
@@ -160,6 +163,18 @@ impl HopHistory {
         interval
     }
 
+    /// Returns a copy with only the tracks that have carried the most.
+    fn with_largest(&self) -> Self {
+        let mut tracks = Vec::from_iter(&self.tracks);
+        tracks.sort_by_key(|one| std::cmp::Reverse(one.total.bytes));
+        tracks.truncate(STORED_TRACKS_MAX);
+        tracks.sort_by_key(|one| &one.track);
+        Self {
+            series: self.series.clone(),
+            tracks: tracks.into_iter().cloned().collect(),
+        }
+    }
+
     fn heap_bytes(&self) -> usize {
         let sids: usize = self.tracks.iter().map(|one| one.track.0.len()).sum();
         self.series.capacity() * size_of::<Interval>()
@@ -207,6 +222,27 @@ impl SessionHistory {
             + names
             + self.uplink.heap_bytes()
             + self.downlink.heap_bytes()
+    }
+}
+
+/// What the history of calls keeps of a session's hops.
+#[derive(Clone, Debug, Default)]
+pub struct Hops {
+    /// What it has published.
+    pub uplink: HopHistory,
+    /// What it has received.
+    pub downlink: HopHistory,
+    /// The relays that have brought its subscriptions, each with its sender.
+    pub relays: Vec<(NodeId, HopHistory)>,
+}
+
+impl Hops {
+    /// Returns the longest time with a symptom on one hop, or `None` if none has carried a track.
+    #[must_use]
+    pub fn bad_ms(&self) -> Option<u32> {
+        let relays = self.relays.iter().map(|(_, hop)| hop);
+        let all = [&self.uplink, &self.downlink].into_iter().chain(relays);
+        all.filter_map(|hop| Some(hop.total()?.bad_ms)).max()
     }
 }
 
@@ -320,6 +356,50 @@ impl History {
             .entry((from, shard))
             .or_default()
             .record(period, Hop::Relay(from), sample)
+    }
+
+    /// Whether the latest sample of a session's uplink or downlink has a symptom.
+    #[must_use]
+    pub fn is_bad_now(&self, session: u64) -> bool {
+        let hops = self.sessions.get(&session).into_iter();
+        let mut latest = hops
+            .flat_map(|one| [&one.uplink, &one.downlink])
+            .filter_map(|hop| hop.series.last());
+        latest.any(|interval| interval.symptom.is_some())
+    }
+
+    /// Returns the kind of a running session's path, and its hops.
+    #[must_use]
+    pub fn hops_of(&self, session: u64) -> Option<(Option<String>, Hops)> {
+        let session = self.sessions.get(&session)?;
+        let downlink = session.downlink.with_largest();
+        let tracks = downlink
+            .tracks
+            .iter()
+            .map(|one| one.track.clone())
+            .collect();
+        let relays = self.relays.iter().filter_map(|((from, _), relay)| {
+            let mut relay = relay.with_only(&tracks)?;
+            let carried = relay
+                .tracks
+                .iter()
+                .map(|one| one.total)
+                .reduce(Interval::merge)?;
+            (relay.series).retain(|one| session.began_at < one.end && one.overlaps(&carried));
+            Some((*from, relay))
+        });
+        let hops = Hops {
+            uplink: session.uplink.with_largest(),
+            relays: relays.collect(),
+            downlink,
+        };
+        Some((session.path.as_ref().map(|(kind, _)| kind.clone()), hops))
+    }
+
+    /// Drops the ended sessions that `is_erased` selects.
+    pub fn erase(&mut self, is_erased: impl Fn(&SessionHistory) -> bool) {
+        self.ended.retain(|one| !is_erased(one));
+        self.ended_bytes = self.ended.iter().map(SessionHistory::bytes).sum();
     }
 
     /// Ends a session. Returns its summary, or `None` if it is unknown.

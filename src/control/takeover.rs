@@ -5,11 +5,57 @@
 //! §9.1). All rules that reject stale snapshots are in [`choose_mode`].
 
 use flotilla_model::State;
+use flotilla_model::cluster::{LossCause, NodeState};
 use flotilla_model::id::{Epoch, NodeId, Region};
 
 pub mod claim;
 pub mod credit;
 pub mod replicas;
+
+/// Why a participant moved to another home, or got a new epoch on the same node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Cause {
+    /// The previous home was declared lost.
+    Lost(LossCause),
+    /// The previous home was removed from the cluster.
+    Removed,
+    /// The home restarted.
+    Restarted,
+    /// The previous home is draining.
+    Drained,
+    /// The client resumed at another node, or an operator moved it.
+    Moved,
+}
+
+impl Cause {
+    /// Returns the cause's label for metrics, logs and JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Lost(cause) => cause.name(),
+            Self::Removed => "removed",
+            Self::Restarted => "restarted",
+            Self::Drained => "drained",
+            Self::Moved => "moved",
+        }
+    }
+
+    /// Derives a takeover's cause from the previous home's status in the replicated state before
+    /// and after the move.
+    #[must_use]
+    pub fn of(before: &State, after: &State, from: NodeId, to: NodeId) -> Self {
+        let (Some(then), now) = (before.node(from), after.node(from)) else {
+            return Self::Moved;
+        };
+        match now.map(|now| (now.state, now.boot)) {
+            None => Self::Removed,
+            Some((NodeState::Lost { cause }, _)) => Self::Lost(cause),
+            Some((_, boot)) if from == to && boot != then.boot => Self::Restarted,
+            Some((NodeState::Draining, _)) => Self::Drained,
+            Some((NodeState::Serving, _)) => Self::Moved,
+        }
+    }
+}
 
 /// How a participant's connections continue on the new home.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -223,6 +223,8 @@ pub struct Engine {
     pub(crate) discards: DiscardCounts,
     candidates: u64,
     data_refused: u64,
+    /// The last bytes of the peer connections that have closed since the last sample.
+    closed_transferred: Vec<(PeerId, crate::stats::Transferred)>,
     /// Rate limiter for answers to binding requests without credentials.
     stun_answers: RateLimiter,
     /// Accumulated data channel counters of closed peers.
@@ -270,6 +272,7 @@ impl Engine {
             discards: DiscardCounts::default(),
             candidates: 0,
             data_refused: 0,
+            closed_transferred: Vec::new(),
             stun_answers: RateLimiter::new(Duration::from_secs(1)),
             data: DataCounts::default(),
             events_dropped: 0,
@@ -369,6 +372,13 @@ impl Engine {
         connected.filter_map(|(id, peer)| Some((*id, peer.transport.destination()?)))
     }
 
+    /// Like [`Self::path`], but only for a connected peer connection.
+    #[must_use]
+    pub fn connected_path(&self, peer: PeerId) -> Option<Path> {
+        let transport = &self.peers.get(&peer)?.transport;
+        transport.is_connected().then(|| transport.destination())?
+    }
+
     /// Returns the network path that ICE selected for one peer connection.
     #[must_use]
     pub fn path(&self, peer: PeerId) -> Option<Path> {
@@ -408,6 +418,18 @@ impl Engine {
     /// See [`Router::take_samples`].
     pub fn take_samples(&mut self, now: Instant) -> Vec<(Hop, HopSample)> {
         self.router.take_samples(now)
+    }
+
+    /// Returns the bytes since the last call: of the closed peer connections, and `with_open` of all.
+    pub fn take_transferred(
+        &mut self,
+        with_open: bool,
+    ) -> Vec<(PeerId, crate::stats::Transferred)> {
+        let mut all = std::mem::take(&mut self.closed_transferred);
+        let open = self.peers.iter_mut().take_while(|_| with_open);
+        all.extend(open.map(|(id, peer)| (*id, std::mem::take(&mut peer.transferred))));
+        all.retain(|(_, bytes)| *bytes != Default::default());
+        all
     }
 
     /// See [`Router::take_last_samples`].
@@ -566,7 +588,9 @@ impl Engine {
         }
         let receiver = peer.transport.receiver().ok_or(Discard::NotConnected)?;
         let len = receiver.unprotect_rtp(bytes)?;
-        if receiver.take_roc_changed() {
+        let is_roc_changed = receiver.take_roc_changed();
+        peer.transferred.received += len as u64;
+        if is_roc_changed {
             self.checkpoint_soon(now, id);
         }
         if is_paused {
@@ -746,6 +770,9 @@ impl Engine {
                     unreplicated,
                     share,
                 } => {
+                    if let Some(peer) = self.peers.get_mut(&id) {
+                        peer.transferred.received += payload.len() as u64;
+                    }
                     self.push_event(Event::Data {
                         peer: id,
                         channel,

@@ -15,6 +15,15 @@ mod sample;
 
 pub use sample::{Counts, Hop, HopSample, LayerReason, Measured, TrackSample};
 
+/// The bytes of a peer connection that no [`HopSample`] has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Transferred {
+    /// RTP packets and data messages from the client.
+    pub received: u64,
+    /// Data messages to the client.
+    pub sent_data: u64,
+}
+
 /// A snapshot of the router's statistics.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {

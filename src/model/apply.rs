@@ -11,6 +11,7 @@ mod budget;
 mod catalog;
 mod data_track;
 mod edit;
+mod erasure;
 mod expire;
 mod fallback;
 mod hold;
@@ -443,6 +444,7 @@ impl State {
             }
             Command::SetStateBudget { node, bytes } => self.set_budget(*node, *bytes),
             Command::StepClockBack => Ok(self.step_clock_back(context)),
+            Command::Forget(forget) => Ok(self.forget(forget)),
             Command::Noop => Ok(done(Version(0))),
         }
     }

@@ -11,6 +11,7 @@ use minicbor::{Decode, Encode};
 
 use crate::command::Rejection;
 use crate::encoding::digest;
+use crate::erasure::Erasure;
 use crate::id::{EntryId, ProjectId, UnixMillis};
 use crate::ingress::Ingress;
 use crate::limit::{self, CATALOG_TOMBSTONE_MS};
@@ -44,6 +45,9 @@ pub enum EntryKind {
     /// See [`AdminToken`].
     #[cbor(n(7), tag(19))]
     AdminToken,
+    /// See [`Erasure`].
+    #[cbor(n(8), tag(19))]
+    Erasure,
 }
 
 impl fmt::Display for EntryKind {
@@ -57,6 +61,7 @@ impl fmt::Display for EntryKind {
             Self::ApiKey => "API key",
             Self::Webhook => "webhook",
             Self::AdminToken => "admin token",
+            Self::Erasure => "erasure",
         })
     }
 }
@@ -98,6 +103,9 @@ pub enum Value {
     /// A credential for the admin port.
     #[cbor(n(5), tag(19))]
     AdminToken(#[cbor(n(0), tag(19))] AdminToken),
+    /// A person or a session to erase.
+    #[cbor(n(6), tag(19))]
+    Erasure(#[cbor(n(0), tag(19))] Erasure),
 }
 
 impl Value {
@@ -111,6 +119,7 @@ impl Value {
             Self::ApiKey(key) => EntryKind::ApiKey.key(key.key.clone()),
             Self::Webhook(webhook) => EntryKind::Webhook.key(webhook.id.clone()),
             Self::AdminToken(token) => EntryKind::AdminToken.key(token.hash.clone()),
+            Self::Erasure(erasure) => EntryKind::Erasure.key(erasure.id.clone()),
         }
     }
 
@@ -124,6 +133,7 @@ impl Value {
             }
             Self::Project(Project { id: project, .. })
             | Self::ApiKey(ApiKey { project, .. })
+            | Self::Erasure(Erasure { project, .. })
             | Self::Webhook(ProjectWebhook { project, .. }) => project.clone(),
         }
     }
@@ -136,9 +146,9 @@ impl Value {
             Self::Opaque { name, .. }
             | Self::Project(Project { name, .. })
             | Self::AdminToken(AdminToken { name, .. }) => name,
-            Self::ApiKey(ApiKey { key: id, .. }) | Self::Webhook(ProjectWebhook { id, .. }) => {
-                id.as_str()
-            }
+            Self::ApiKey(ApiKey { key: id, .. })
+            | Self::Erasure(Erasure { id, .. })
+            | Self::Webhook(ProjectWebhook { id, .. }) => id.as_str(),
         }
     }
 
@@ -169,7 +179,7 @@ impl Value {
             Self::Opaque { index, .. } => index.clear(),
             Self::Project(project) => project.sip_numbers.clear(),
             Self::Webhook(one) => one.webhook.receiver.url.clear(),
-            Self::ApiKey(_) | Self::AdminToken(_) => {}
+            Self::ApiKey(_) | Self::AdminToken(_) | Self::Erasure(_) => {}
         }
     }
 
@@ -183,6 +193,7 @@ impl Value {
             | Self::Project(Project {
                 presets: sealed, ..
             })
+            | Self::Erasure(Erasure { key: sealed, .. })
             | Self::ApiKey(ApiKey { secret: sealed, .. }) => sealed,
             Self::Webhook(_) | Self::AdminToken(_) => &NONE,
         }
@@ -196,6 +207,7 @@ impl Value {
             | Self::Project(Project {
                 presets: sealed, ..
             })
+            | Self::Erasure(Erasure { key: sealed, .. })
             | Self::ApiKey(ApiKey { secret: sealed, .. }) => *sealed = new,
             Self::Webhook(_) | Self::AdminToken(_) => {}
         }
@@ -271,8 +283,11 @@ impl Entry {
     }
 
     pub(crate) fn expires_at(&self) -> Option<UnixMillis> {
-        self.is_deleted
-            .then(|| self.written_at.after(CATALOG_TOMBSTONE_MS))
+        match &self.value {
+            _ if self.is_deleted => Some(self.written_at.after(CATALOG_TOMBSTONE_MS)),
+            Value::Erasure(erasure) => Some(erasure.until),
+            _ => None,
+        }
     }
 }
 

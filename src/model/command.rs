@@ -632,6 +632,9 @@ pub enum Command {
     /// Lets the log's time go back to this command's timestamp, after the voters' clocks have.
     #[cbor(n(42), tag(19))]
     StepClockBack,
+    /// Drops what the state still has of erased people and sessions.
+    #[cbor(n(43), tag(19))]
+    Forget(#[cbor(n(0), tag(19))] Box<crate::erasure::Forget>),
 }
 
 impl From<AgentCommand> for Command {

@@ -46,6 +46,7 @@ pub mod command;
 pub mod data_track;
 pub mod deadline;
 pub mod encoding;
+pub mod erasure;
 pub mod event;
 pub mod export;
 #[cfg(any(test, feature = "fixture"))]

@@ -175,7 +175,10 @@ pub fn check_project(
         // A project at its limit must still get a higher limit, or a new key.
         Command::Catalog(command) => match &**command {
             CatalogCommand::Create(value) | CatalogCommand::Replace(value, _)
-                if matches!(value, Value::Ingress(_) | Value::Opaque { .. }) =>
+                if matches!(
+                    value,
+                    Value::Ingress(_) | Value::Opaque { .. } | Value::Erasure(_)
+                ) =>
             {
                 value.project()
             }

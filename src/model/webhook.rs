@@ -163,6 +163,27 @@ impl Notice {
         "ingress_ended",
     ];
 
+    /// Returns the identities that the event has, beginning with that of its participant.
+    pub fn identities(&self) -> impl Iterator<Item = &Identity> {
+        let both = match self {
+            Self::Joined(one)
+            | Self::Left(one, _)
+            | Self::Aborted(one, _)
+            | Self::Ingress(_, one, _) => [Some(&one.identity), None],
+            Self::Published(identity, ..) | Self::Unpublished(identity, ..) => {
+                [Some(identity), None]
+            }
+            Self::Job(of) => [
+                of.job.target.as_ref().map(|(target, _)| target),
+                Some(&of.job.identity),
+            ],
+            Self::RoomStarted | Self::RoomDeleted | Self::RoomExpired | Self::Operation(_) => {
+                [None; 2]
+            }
+        };
+        both.into_iter().flatten()
+    }
+
     /// LiveKit's name of the event.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -434,6 +455,16 @@ impl Outbox {
                     refused.remove(*number);
                 }
             }
+        }
+    }
+
+    /// Drops the queued and the refused events with these numbers.
+    pub(crate) fn forget(&mut self, numbers: &[u64]) {
+        for receiver in self.queues.clone().keys() {
+            self.remove(receiver, numbers);
+        }
+        if let Some(refused) = &mut self.refused {
+            numbers.iter().for_each(|number| refused.remove(*number));
         }
     }
 

@@ -50,6 +50,7 @@ mod regions;
 mod resume;
 mod rtc;
 mod serve;
+mod sessions;
 mod target;
 mod twirp;
 pub mod webhooks;
@@ -89,6 +90,8 @@ pub struct Shared {
     pub mesh: Mesh,
     /// Passes clients to the nodes that serve them.
     pub forwarding: Forwarding,
+    /// The history of calls.
+    pub history: crate::history::History,
     /// History of recent takeovers.
     pub takeovers: History,
     /// The client URL of this region.
@@ -193,6 +196,7 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .route("/agent", get(agent::open))
         .merge(rtc::routes())
         .merge(regions::routes())
+        .merge(sessions::routes())
         .merge(twirp::routes())
         // HAProxy's and Apache's checks can be `OPTIONS *`, which the CORS layer answers.
         .fallback(not_found)

@@ -9,6 +9,9 @@
 
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use flotilla_history::row::{self, Row};
 use flotilla_model::encoding::{append_snapshot, decode_snapshot};
 use flotilla_raft::{Image, ImageOrigin};
 use flotilla_signal::seal::Cipher;
@@ -36,6 +39,8 @@ pub struct Source {
     pub region: String,
     /// The cluster's DTLS certificate and key.
     pub certificate: String,
+    /// The history's rows of usage. `None` if its store did not answer.
+    pub usage: Option<Vec<Row>>,
 }
 
 /// What a backup tells without any secret.
@@ -51,6 +56,9 @@ pub struct Header {
     pub rooms: usize,
     /// Index of the last log entry that it has.
     pub log_index: u64,
+    /// Whether the history's store did not answer, so that the backup has no usage.
+    #[serde(default)]
+    pub lacks_usage: bool,
     /// `None` in format 5.
     secret: Option<Wrapped>,
 }
@@ -59,6 +67,8 @@ pub struct Header {
 struct Details {
     origin: ImageOrigin,
     certificate: String,
+    /// The rows of usage in CBOR, and that in base64.
+    usage: Option<String>,
 }
 
 /// A file that is complete, but not yet opened.
@@ -81,6 +91,8 @@ pub struct Opened {
     pub certificate: Option<String>,
     /// Whether such a file has a catalog, which is lost.
     pub lacks_catalog: bool,
+    /// The history's rows of usage.
+    pub usage: Vec<Row>,
 }
 
 /// Why a file cannot be restored.
@@ -125,11 +137,15 @@ pub fn encode(
         taken_at_ms,
         rooms: image.state.rooms.len(),
         log_index: image.origin.index,
+        lacks_usage: source.usage.is_none(),
         secret: Some(keyring.wrap(&secret)),
     });
     let details = json_line(&Details {
         origin: image.origin,
         certificate: source.certificate,
+        usage: source
+            .usage
+            .map(|rows| BASE64_STANDARD.encode(row::encode(&rows))),
     });
     let body = append_snapshot(details, &image.state);
     let mut bytes = secret.seal(BODY, header.trim_ascii_end(), body);
@@ -183,7 +199,11 @@ impl<'a> Backup<'a> {
             .ok_or(BackupError::Damaged)?;
         let (details, state) = split_line(&body)?;
         let details: Details = parse(details)?;
+        let usage = details.usage.map(|text| {
+            minicbor::decode(&BASE64_STANDARD.decode(text).map_err(unreadable)?).map_err(unreadable)
+        });
         Ok(Opened {
+            usage: usage.transpose()?.unwrap_or_default(),
             image: Image {
                 origin: details.origin,
                 state: decode_snapshot(state).map_err(unreadable)?.into(),

@@ -28,6 +28,10 @@ const CERTIFICATE: &str = "dtls.pem";
 pub const RECOVERY: &str = "recovery.json";
 /// The folder of the recorded media that a store lacks.
 pub(crate) const SPOOL: &str = "spool";
+/// The folder of the history of calls.
+pub(crate) const HISTORY: &str = "history";
+/// The beginning of the name of a former Raft store.
+pub(crate) const SET_ASIDE: &str = "raft.set-aside.";
 const RAFT: &str = "raft";
 /// A Raft store that a recovery is still writing.
 const STAGED_RAFT: &str = "raft.new";
@@ -243,7 +247,7 @@ impl DataDir {
     }
 
     fn set_aside(&mut self) -> Result<Option<PathBuf>, DataDirError> {
-        let name = format!("{RAFT}.set-aside.{}", crate::clock::wall_clock_ms());
+        let name = format!("{SET_ASIDE}{}", crate::clock::wall_clock_ms());
         let aside = self.raft().exists().then(|| self.path.join(name));
         if let Some(aside) = &aside {
             self.rename(&self.raft(), aside)?;

@@ -20,6 +20,7 @@ pub mod data_dir;
 mod disk;
 pub mod executor;
 pub mod fanouts;
+pub mod history;
 pub mod hub;
 pub mod inbox;
 pub mod keyring;

@@ -27,6 +27,7 @@ use crate::api::listeners::tls::Certificates;
 use crate::bus::{Bus, DurableCatalog, Redis, Runner};
 use crate::connector::AddressPolicy;
 use crate::data_dir::DataDir;
+use crate::history::History;
 use crate::hub::Hub;
 use crate::mesh::Body;
 use crate::mesh::proto::BootstrapRequest;
@@ -97,6 +98,8 @@ struct Start {
     addresses: Addresses,
     metrics: Arc<Metrics>,
     keys: Keys,
+    /// The runtime of the history.
+    background: ClientRuntime,
     admin_access: admin::AdminAccess,
     /// Whether a restart loses the node's state.
     has_temporary_state: bool,
@@ -129,6 +132,8 @@ pub struct Node {
     tasks: JoinSet<anyhow::Result<()>>,
     /// The runtime of the sessions. It is dropped after the other components.
     _clients: ClientRuntime,
+    history: History,
+    _background: ClientRuntime,
     _temporary_state: Option<tempfile::TempDir>,
     keys: Keys,
     /// The addresses that clients get for media.
@@ -161,6 +166,7 @@ impl Node {
             warn!("{weakness}");
         }
         let redis = Redis::of(&config, bootstrap == BootstrapMode::IfNew)?;
+        History::check(&config.history)?;
         host::leave_root(&config)?;
         host::check_recording_directory(&config)?;
         let temporary_state = host::temporary_state(&config)?;
@@ -175,6 +181,7 @@ impl Node {
         config.keys.clear();
         let start = Start {
             keys,
+            background: ClientRuntime::for_history()?,
             late: Arc::default(),
             admin_access,
             has_temporary_state: temporary_state.is_some(),
@@ -223,6 +230,7 @@ impl Node {
                 arriving,
             ),
         );
+        (start.background).spawn(&mut tasks, member.history.clone().run().map(Ok));
         let media = Media::start(&start, &member, ports.media, &clients)?;
         drop(stop_early_admin);
         let admin_port = admission.grpc("admin", ports.admin);
@@ -282,6 +290,7 @@ impl Node {
             runner: &runner,
             catalog: &catalog,
             drain: &member.drain,
+            history: &member.history,
             start: &start,
             region: &region,
             admission: &admission,
@@ -298,6 +307,7 @@ impl Node {
             config,
             addresses,
             keys,
+            background,
             ..
         } = start;
         let shards = region.sessions.shards.handles();
@@ -327,6 +337,8 @@ impl Node {
             tasks,
             recordings,
             _clients: clients,
+            history: member.history,
+            _background: background,
             _temporary_state: temporary_state,
             keys,
             candidates: addresses.candidates,
@@ -571,6 +583,7 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     channels(config, &Secrets::of(config)?)?;
     ports::check_distinct(config)?;
     Redis::of(config, false)?;
+    History::check(&config.history)?;
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
     if public.is_empty() || config.addresses.external_ip.is_some() {

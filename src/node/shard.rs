@@ -94,7 +94,12 @@ pub enum ShardCommand {
     /// Passes a command to the media engine.
     Engine(Command),
     /// Registers the inbox that receives the events of a session's peer connections.
-    Attach(SessionKey, Box<Subject>, Inbox),
+    Attach(
+        SessionKey,
+        Box<Subject>,
+        Option<Box<flotilla_history::measure::Client>>,
+        Inbox,
+    ),
     /// Transfers a client's TCP or TURN connection to this shard.
     Connection(Box<Connection>),
     /// Queries whether a peer connection on this shard has this ICE ufrag.
@@ -599,10 +604,10 @@ impl Shard {
                         break;
                     }
                 }
-                Ok(ShardCommand::Attach(session, subject, inbox)) => {
+                Ok(ShardCommand::Attach(session, subject, client, inbox)) => {
                     let attached = self.attached(session, &subject, inbox);
                     self.sessions.insert(session, attached);
-                    self.report(Change::Began(session, subject));
+                    self.report(Change::Began(session, subject, client));
                 }
                 Ok(ShardCommand::Connection(connection)) => self.connections.add(now, connection),
                 Ok(ShardCommand::HasUfrag(ufrag, answer)) => {

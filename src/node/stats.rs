@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use flotilla_control::stats::diagnosis::{Diagnosis, tracks_of};
-use flotilla_control::stats::{History, SAMPLE_INTERVAL};
+use flotilla_control::stats::{Ends, History, HopHistory, SAMPLE_INTERVAL, SessionHistory};
+use flotilla_history::measure::Measurer;
+use flotilla_history::queue::Queue;
 use flotilla_media::peer::ice::Candidate;
 use flotilla_media::relay::link::NODE_ID_MAX;
 use flotilla_media::stats::{Hop, HopSample};
@@ -37,7 +39,7 @@ use crate::telemetry::Metrics;
 use crate::telemetry::hops::Subscriptions;
 
 /// Capacity of the queue from the shards. It holds the end of every session of a large node.
-pub const REPORTS_MAX: usize = 64 * 1024;
+pub const REPORTS_MAX: usize = 3 * 64 * 1024;
 /// Timeout for the paths in a list of participants.
 const PATHS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for other calls. It allows for a new connection to another continent.
@@ -80,6 +82,7 @@ impl Stats {
         candidates: Vec<Candidate>,
         mut reports: mpsc::Receiver<Report>,
         metrics: Arc<Metrics>,
+        mut calls: Option<(Measurer, Arc<Queue>)>,
     ) {
         let (shards, _) = self.media.get_or_init(|| (shards, candidates));
         let mut subscriptions = vec![Subscriptions::default(); shards.len()];
@@ -88,7 +91,16 @@ impl Stats {
         loop {
             tokio::select! {
                 report = reports.recv() => match report {
-                    Some(report) => self.handle(&mut subscriptions[report.shard], report, &metrics).await,
+                    Some(report) => {
+                        let measurer = calls.as_mut().map(|(measurer, _)| measurer);
+                        self.handle(&mut subscriptions[report.shard], report, &metrics, measurer).await;
+                        if let Some((measurer, queue)) = &mut calls {
+                            queue.push(measurer.take_visits());
+                            if reports.is_empty() {
+                                queue.push(measurer.take_sums(wall_clock_ms()));
+                            }
+                        }
+                    }
                     None => return,
                 },
                 _ = ticker.tick() => {
@@ -101,15 +113,31 @@ impl Stats {
         }
     }
 
-    async fn handle(&self, subscriptions: &mut Subscriptions, report: Report, metrics: &Metrics) {
+    async fn handle(
+        &self,
+        subscriptions: &mut Subscriptions,
+        report: Report,
+        metrics: &Metrics,
+        mut measurer: Option<&mut Measurer>,
+    ) {
         let Report {
             shard,
             period,
             change,
         } = report;
         match change {
-            Change::Began(session, subject) => {
-                self.history().begin(period.end, session.0, *subject)
+            Change::Began(session, subject, client) => {
+                self.history().begin(period.end, session.0, *subject);
+                if let Some((measurer, client)) = measurer.zip(client) {
+                    measurer.begin(period.end.0, session.0, shard, &client);
+                }
+            }
+            Change::Transferred(all) => {
+                if let Some(measurer) = measurer {
+                    for (peer, bytes) in all {
+                        measurer.count(SessionKey::of(peer).0, bytes.received, bytes.sent_data);
+                    }
+                }
             }
             Change::Paths(paths) => {
                 for (peer, path) in paths {
@@ -121,15 +149,23 @@ impl Stats {
             Change::Sampled(samples) => {
                 self.record(shard, &period, &samples, metrics).await;
                 metrics.hops.observe_shard(subscriptions, &samples);
+                if let Some(measurer) = &mut measurer {
+                    count_sent(measurer, &samples);
+                    for key in measurer.visits_of(shard) {
+                        measurer.sample(period.end.0, key, &self.history(), None);
+                        tokio::task::consume_budget().await;
+                    }
+                }
             }
             Change::Ended(session, samples, departure) => {
                 self.record(shard, &period, &samples, metrics).await;
                 let (reason, reply) = departure.unzip();
-                let summary = self.history().end(
-                    period.end,
-                    session.0,
-                    reason.unwrap_or(LeaveReason::Unknown),
-                );
+                let reason = reason.unwrap_or(LeaveReason::Unknown);
+                if let Some(measurer) = measurer {
+                    count_sent(measurer, &samples);
+                    measurer.sample(period.end.0, session.0, &self.history(), Some(reason));
+                }
+                let summary = self.history().end(period.end, session.0, reason);
                 if let Some((reply, summary)) = reply.zip(summary) {
                     let _ = reply.send(summary);
                 }
@@ -164,6 +200,11 @@ impl Stats {
         }
     }
 
+    /// Drops the ended sessions that `is_erased` selects.
+    pub fn erase(&self, is_erased: impl Fn(&SessionHistory) -> bool) {
+        self.history().erase(is_erased);
+    }
+
     /// Queries each home for the ICE candidate pairs of the participants with these sids.
     pub async fn paths_of(&self, sids: BTreeMap<NodeId, Vec<String>>) -> Replies<InUseReply> {
         let request = |home| {
@@ -183,7 +224,14 @@ impl Stats {
     }
 
     /// Collects an identity's hops from all nodes. Also returns the nodes that did not answer.
-    pub async fn diagnose(&self, room: &str, identity: &str) -> (Diagnosis, Vec<NodeId>) {
+    /// The `stored` sessions and sources of the history stand in for those that no node has any more.
+    pub async fn diagnose(
+        &self,
+        room: &str,
+        identity: &str,
+        mut stored: Vec<SessionHistory>,
+        mut stored_sources: Vec<(Ends, HopHistory)>,
+    ) -> (Diagnosis, Vec<NodeId>) {
         let mut unreachable = Vec::new();
         let mut nodes = self.all_nodes();
         let request = || {
@@ -196,7 +244,13 @@ impl Stats {
         let replies = self
             .ask(nodes.clone(), CALL_TIMEOUT, self.sessions(request()), rpc)
             .await;
-        let sessions = decode(replies, &mut unreachable);
+        let mut sessions: Vec<SessionHistory> = decode(replies, &mut unreachable);
+        stored.retain(|one| {
+            !sessions
+                .iter()
+                .any(|known| (known.node, known.began_at) == (one.node, one.began_at))
+        });
+        sessions.append(&mut stored);
 
         let tracks: &Vec<_> = &tracks_of(&sessions).into_iter().map(|sid| sid.0).collect();
         nodes.retain(|node| !tracks.is_empty() && !unreachable.contains(node));
@@ -209,7 +263,13 @@ impl Stats {
         let replies = self
             .ask(nodes, CALL_TIMEOUT, self.sources(request()), rpc)
             .await;
-        let sources = decode(replies, &mut unreachable);
+        let mut sources: Vec<(Ends, HopHistory)> = decode(replies, &mut unreachable);
+        stored_sources.retain(|(ends, stored)| {
+            let known = sources.iter().filter(|(known, _)| known == ends);
+            !(known.filter_map(|(_, hop)| hop.total().zip(stored.total())))
+                .any(|(known, stored)| known.overlaps(&stored))
+        });
+        sources.append(&mut stored_sources);
         unreachable.sort();
         (
             Diagnosis::new(UnixMillis(wall_clock_ms()), sessions, &sources),
@@ -260,6 +320,19 @@ impl Stats {
     async fn inspect(&self) -> Result<impl Iterator<Item = ShardView>, Status> {
         let views = join_all(self.media()?.0.iter().map(ShardHandle::inspect)).await;
         Ok(views.into_iter().flatten())
+    }
+}
+
+fn count_sent(measurer: &mut Measurer, samples: &[(Hop, HopSample)]) {
+    for (hop, sample) in samples {
+        if let Hop::Downlink(peer) = *hop {
+            let counts = &sample.measured.counts;
+            measurer.count(
+                SessionKey::of(peer).0,
+                0,
+                counts.bytes + counts.retransmitted_bytes,
+            );
+        }
     }
 }
 

@@ -243,6 +243,12 @@ metrics! {
         pub lease_held: IntGauge = gauge("flotilla_lease_held", "1 while this node may serve, 0 while it is fenced");
         pub lease_expirations: IntCounter =
             counter("flotilla_lease_expirations_total", "Times this node fenced itself because its lease expired");
+        pub history_bytes: IntGauge = gauge("flotilla_history_bytes", "Bytes of the rows in this node's file of the history");
+        pub history_failing: IntGauge = gauge("flotilla_history_failing", "1 while this node cannot write, copy or erase its history");
+        pub history_rows_refused: IntCounter =
+            counter("flotilla_history_rows_refused_total", "Rows that the history has lost because its queue was full");
+        pub history_sessions_evicted: IntCounter =
+            counter("flotilla_history_sessions_evicted_total", "Sessions that this node has deleted at `history.max_disk_mb`");
         pub links_detoured: IntGauge = gauge("flotilla_links_detoured", "Nodes reached over a detour because the direct link is down");
         pub region_links_detoured: IntGauge = gauge("flotilla_region_links_detoured", "Nodes in other regions reached over a detour");
         pub region_records_imported: IntCounter =

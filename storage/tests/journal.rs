@@ -456,3 +456,42 @@ async fn data_directory_with_a_journal_but_no_identity_file_is_refused() {
     let refused = Storage::open(copy.path(), identity()).expect_err("it holds a log");
     assert!(matches!(refused, OpenError::Lost { .. }), "{refused}");
 }
+
+fn has_text(folder: &Path, text: &str) -> bool {
+    fs::read_dir(folder).expect("a folder").any(|entry| {
+        let path = entry.expect("an entry").path();
+        match fs::read(&path) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).contains(text),
+            Err(_) => has_text(&path, text),
+        }
+    })
+}
+
+#[tokio::test]
+async fn a_scrub_removes_the_bytes_of_purged_entries_and_keeps_the_others() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (storage, mut probe) = open_probe(folder.path());
+    probe.vote(1).await.expect("a vote");
+    for first in [0, 100, 200] {
+        // Both of the journal's files fill up, and the database gets the entries.
+        for index in first..first + 100 {
+            fill(&mut probe, index..index + 1).await;
+        }
+        probe.purge(1, first + 89).await.expect("a purge");
+        let purged = format!("entry {}", first + 89);
+        assert!(has_text(folder.path(), &purged));
+        storage.scrub().expect("a working disk");
+        assert!(!has_text(folder.path(), &purged));
+        let expected = probe.contents().await.expect("an intact log");
+        assert_eq!(
+            expected.entries,
+            Vec::from_iter((first + 90..first + 100).map(entry))
+        );
+        assert_eq!(contents(crash(folder.path()).path()).await, expected);
+    }
+    fill(&mut probe, 300..301).await;
+    assert_eq!(
+        contents(crash(folder.path()).path()).await.last,
+        Some((1, 300))
+    );
+}

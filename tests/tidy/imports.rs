@@ -17,6 +17,7 @@ const NODE: &[&str] = &[
     "bus",
     "executor",
     "audience",
+    "history",
     "regions",
     "stats",
     "shard",

@@ -144,6 +144,21 @@ groups:
           summary: "The recordings of {{ $labels.instance }} will have no disk space within four hours."
           runbook_url: docs/runbook.md#the-disk-of-the-recordings-fills
 
+      - alert: FlotillaHistoryFailing
+        expr: flotilla_history_failing == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write, copy or erase its history."
+          runbook_url: docs/runbook.md#the-history-falls-behind-or-evicts
+
+      - alert: FlotillaHistoryEvicting
+        expr: increase(flotilla_history_sessions_evicted_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} deletes calls before the end of their retention."
+          runbook_url: docs/runbook.md#the-history-falls-behind-or-evicts
+
       - alert: FlotillaPanic
         expr: increase(flotilla_session_panics_total[15m]) + increase(flotilla_shard_panics_total[15m]) > 0
         labels: { severity: warning }

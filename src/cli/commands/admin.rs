@@ -14,6 +14,7 @@ use self::client::Client;
 pub(super) use self::client::TlsFiles;
 
 mod client;
+pub(super) mod history;
 mod json;
 mod participant;
 pub(super) mod project;

@@ -60,6 +60,10 @@ pub(super) fn backup(args: &FileArgs) -> anyhow::Result<()> {
         rooms(header.rooms),
         header.log_index,
     ));
+    ensure!(
+        !header.lacks_usage,
+        "the backup has no usage, because the history does not answer; all else is in it"
+    );
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Descriptions of the keys for webhooks, ingress and LiveKit's workers.
+//! Descriptions of the keys for webhooks, ingress, LiveKit's workers and the history.
 
 use super::{Key, list, node};
 
@@ -321,5 +321,23 @@ pub(super) const KEYS: &[Key] = &[
         "path",
         "none",
         "A PEM file with that certificate's key.",
+    ),
+    node(
+        "history.retention",
+        "duration",
+        "7d",
+        "How long a call stays in the [history](history.md) after its end; at most 400d. 0 turns history and usage off.",
+    ),
+    node(
+        "history.max_disk_mb",
+        "number",
+        "2048",
+        "The limit of the history's file in MiB. The project with the most rows then loses its oldest sessions.",
+    ),
+    node(
+        "history.database_url",
+        "URL",
+        "none",
+        "A PostgreSQL database for the history, which all nodes of the cluster share. Without it, each voter has a copy in SQLite.",
     ),
 ];

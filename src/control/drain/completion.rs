@@ -25,6 +25,8 @@ pub struct Remaining {
     pub forwarded: usize,
     /// Recordings that it has not stored completely.
     pub recordings: usize,
+    /// Whether a voter or the database lacks some of its history.
+    pub copies_history: bool,
     /// Whether it refuses resumes.
     pub is_closed: bool,
 }
@@ -104,6 +106,9 @@ pub fn waits_for(
             ));
         }
     }
+    if remaining.is_some_and(|one| one.copies_history) {
+        all.push("its history to be copied".to_owned());
+    }
     if !has_successor(state, node) {
         all.push("another node of the region that serves".to_owned());
     }
@@ -149,6 +154,7 @@ mod tests {
         sessions: 0,
         forwarded: 0,
         recordings: 0,
+        copies_history: false,
         is_closed: true,
     });
 
@@ -206,6 +212,7 @@ mod tests {
             ["load balancers to notice the drain"]
         );
         let busy = Remaining {
+            copies_history: false,
             sessions: 2,
             forwarded: 1,
             recordings: 1,

@@ -70,7 +70,18 @@ impl Diagnosis {
     ) -> Self {
         sessions.sort_by_key(|one| one.began_at);
         sessions.drain(..sessions.len().saturating_sub(SESSIONS_MAX));
-        let mut hops = shared_hops(&sessions, sources);
+        let shared = shared_hops(&sessions, sources);
+        Self::of_hops(now, sessions, shared)
+    }
+
+    /// Diagnoses `sessions` together with `hops`, which have served them.
+    #[must_use]
+    pub fn of_hops(
+        now: UnixMillis,
+        mut sessions: Vec<SessionHistory>,
+        mut hops: Vec<(Ends, HopHistory)>,
+    ) -> Self {
+        sessions.sort_by_key(|one| one.began_at);
         for one in &sessions {
             let identity = &one.subject.identity;
             hops.push((Ends::Uplink(identity.clone(), one.node), one.uplink.clone()));
@@ -168,6 +179,16 @@ impl Diagnosis {
                 "{text}, until {} ago",
                 span(self.now.0.saturating_sub(problem.interval.end.0))
             )
+        }
+    }
+
+    /// Returns the worst problem, or else `good`, `no media` or `not connected`. Unlike `Display`, it does not
+    /// depend on the present.
+    #[must_use]
+    pub fn quality(&self) -> String {
+        match self.problems.first() {
+            Some(worst) => format!("bad {}", self.describe_without_time(worst)),
+            None => self.describe_without_problems().to_owned(),
         }
     }
 
@@ -314,10 +335,7 @@ impl Summary {
     pub(super) fn of(session: &SessionHistory, relays: Vec<(Ends, HopHistory)>) -> Self {
         let diagnosis = Diagnosis::new(session.seen_at, vec![session.clone()], &relays);
         Self {
-            quality: match diagnosis.problems.first() {
-                Some(worst) => format!("bad {}", diagnosis.describe_without_time(worst)),
-                None => diagnosis.describe_without_problems().to_owned(),
-            },
+            quality: diagnosis.quality(),
             uplink: session.uplink.total(),
             downlink: session.downlink.total(),
         }

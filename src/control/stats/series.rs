@@ -221,7 +221,9 @@ impl Interval {
         (self.expected > 0).then(|| 100.0 * f64::from(self.lost) / f64::from(self.expected))
     }
 
-    pub(super) fn overlaps(&self, other: &Self) -> bool {
+    /// Whether the two have a moment in common.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
         self.start < other.end && other.start < self.end
     }
 }

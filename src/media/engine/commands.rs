@@ -16,6 +16,9 @@ use crate::peer::negotiation::{Formats, NegotiationError};
 use crate::peer::sctp::{SendError, Tracking};
 use crate::peer::sdp::Parsed;
 
+/// Maximum number of closed peer connections whose last bytes wait for a sample.
+const CLOSED_MAX: usize = 1 << 15;
+
 impl Engine {
     pub(super) fn execute(&mut self, now: Instant, command: Command) {
         match command {
@@ -215,6 +218,10 @@ impl Engine {
             }
         }
         self.data += peer.transport.data_counts();
+        // A caller that takes no samples must not leak.
+        if self.closed_transferred.len() < CLOSED_MAX {
+            self.closed_transferred.push((id, peer.transferred));
+        }
         peer.clear_addresses(id, &mut self.addresses);
         self.ufrags.retain(|_, owner| *owner != id);
         self.tracks.remove_peer(id);
@@ -474,13 +481,15 @@ impl Engine {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
+        let bytes = payload.len() as u64;
         match peer
             .transport
             .send_data(now, channel, payload, share, tracking)
         {
+            Ok(()) => peer.transferred.sent_data += bytes,
             // Do not count `SendError::Full` here, because the transport already counts those
             // dropped messages.
-            Ok(()) | Err(SendError::Full) => {}
+            Err(SendError::Full) => {}
             Err(SendError::NotOpen | SendError::TooLong) => self.data_refused += 1,
         }
         self.advance(now, id);

@@ -122,6 +122,8 @@ pub(crate) struct Peer {
     /// Whether the connection was taken over from another node.
     pub(crate) is_restored: bool,
     pub(crate) withheld: Option<Withheld>,
+    /// The bytes since the last sample.
+    pub(crate) transferred: crate::stats::Transferred,
     /// Whether sending is suspended because another node may have taken over the client.
     pub(crate) suspended: bool,
     /// Whether the client's RTP is discarded, because the shard is overloaded.
@@ -182,6 +184,7 @@ impl Peer {
             addresses: Vec::new(),
             is_restored,
             withheld: None,
+            transferred: Default::default(),
             suspended: false,
             is_paused: false,
             received: 0,
@@ -237,6 +240,7 @@ impl Peer {
             addresses: Vec::new(),
             is_restored: true,
             withheld: None,
+            transferred: Default::default(),
             suspended: false,
             is_paused: false,
             received: 0,

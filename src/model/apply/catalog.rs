@@ -148,7 +148,9 @@ impl State {
         }
         // Another region may have written the entry before it knew of the project's deletion.
         let entry = &match self.deletion_of(&entry.value.project()) {
-            Some(at) if !entry.is_deleted => Arc::new(entry.deleted_at(at)),
+            Some(at) if !entry.is_deleted && entry.value.key().kind != EntryKind::Erasure => {
+                Arc::new(entry.deleted_at(at))
+            }
             _ => Arc::clone(entry),
         };
         let before = self.store_entry(Arc::clone(entry));

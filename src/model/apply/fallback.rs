@@ -49,6 +49,26 @@ impl State {
         Ok(done(edit.finish(context)))
     }
 
+    /// Returns each participant with a fallback, and when it has got it.
+    pub(super) fn fallbacks(&self) -> impl Iterator<Item = (&RoomName, &Identity, UnixMillis)> {
+        let all = self.fallbacks.iter().flat_map(|Fallbacks(recent)| recent);
+        all.map(|((room, identity), (_, until))| {
+            (
+                room,
+                identity,
+                UnixMillis(until.0.saturating_sub(FALLBACK_MS)),
+            )
+        })
+    }
+
+    pub(super) fn forget_fallbacks(&mut self, is_named: impl Fn(&RoomName, &Identity) -> bool) {
+        if let Some(Fallbacks(recent)) = &mut self.fallbacks {
+            for key in recent.clone().keys().filter(|key| is_named(&key.0, &key.1)) {
+                recent.remove(key);
+            }
+        }
+    }
+
     /// Returns the fallback that applies to a join at time `at`.
     pub(super) fn fallback_for(&self, join: &Join, at: UnixMillis) -> Option<CandidateProtocol> {
         let Fallbacks(recent) = self.fallbacks.as_ref()?;

@@ -209,7 +209,8 @@ impl State {
         };
         let entries = self
             .entries_from(id, EntryKind::Ingress)
-            .filter(|(_, entry)| !entry.is_deleted);
+            // An erasure must still reach the nodes that are down.
+            .filter(|(key, entry)| !entry.is_deleted && key.kind != EntryKind::Erasure);
         for tombstone in Vec::from_iter(entries.map(|(_, entry)| entry.deleted_at(at))) {
             self.store_entry(Arc::new(tombstone));
         }

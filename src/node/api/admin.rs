@@ -44,6 +44,7 @@ mod convert;
 mod error;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
+mod history;
 mod page;
 mod peers;
 mod projects;
@@ -126,6 +127,8 @@ pub struct AdminContext {
     pub media: MediaStats,
     /// Queries the other nodes for their measurements.
     pub stats: CallStats,
+    /// The history of calls.
+    pub history: crate::history::History,
     /// History of recent takeovers.
     pub takeovers: History,
     /// Whether the node's start is unfinished. Its state may then be older than before its restart.

@@ -31,6 +31,7 @@ struct Stored {
 pub(super) fn header(line: &[u8], body: &[u8]) -> Result<Header, BackupError> {
     let stored: Stored = parse(line)?;
     Ok(Header {
+        lacks_usage: false,
         cluster_name: stored.cluster_name,
         region: stored.region,
         taken_at_ms: stored.taken_at_ms,
@@ -55,6 +56,7 @@ pub(super) fn open(
         state.replace_catalog(catalog);
     }
     Ok(Opened {
+        usage: Vec::new(),
         image: Image {
             origin: stored.origin,
             state: Arc::new(state),

@@ -56,6 +56,7 @@ impl Progress {
             sessions: self.hub.session_count(),
             forwarded: (self.forwarded)(),
             recordings: self.recordings.receiver_count(),
+            copies_history: false,
         }
     }
 

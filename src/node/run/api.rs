@@ -31,6 +31,7 @@ pub(super) struct Api<'a> {
     pub(super) runner: &'a Runner,
     pub(super) catalog: &'a DurableCatalog,
     pub(super) drain: &'a Progress,
+    pub(super) history: &'a crate::history::History,
     pub(super) admission: &'a Admission,
     pub(super) paths: &'a PathService,
     pub(super) forwarding: &'a api::Forwarding,
@@ -57,6 +58,7 @@ impl Api<'_> {
             runner: self.runner.clone(),
             catalog: self.catalog.clone(),
             drain: self.drain.clone(),
+            history: self.history.clone(),
             group: sessions.group.clone(),
             mesh: sessions.hub.mesh().clone(),
             forwarding: self.forwarding.clone(),
@@ -162,6 +164,7 @@ pub(super) fn serve_admin(
         hub: member.hub.clone(),
         audience: member.audience.clone(),
         stats: member.stats.clone(),
+        history: member.history.clone(),
         media: media_stats(shards),
         takeovers: member.takeover.history.clone(),
         is_starting: start.is_starting.clone(),
@@ -176,6 +179,7 @@ pub(super) fn serve_admin(
             cluster_name: start.config.cluster.name.clone(),
             region: start.config.region.clone(),
             certificate: member.certificate_pem.clone(),
+            usage: None,
         },
     };
     member

@@ -18,10 +18,25 @@ pub(super) struct ClientRuntime(Option<Runtime>);
 
 impl ClientRuntime {
     pub(super) fn start() -> anyhow::Result<Self> {
-        let behind = niceness() + NICE_INCREMENT;
-        let runtime = Builder::new_multi_thread()
+        Self::build(
+            Builder::new_multi_thread().thread_name("clients"),
+            NICE_INCREMENT,
+        )
+    }
+
+    /// Starts one thread that yields even to the sessions.
+    pub(super) fn for_history() -> anyhow::Result<Self> {
+        let mut builder = Builder::new_multi_thread();
+        Self::build(
+            builder.worker_threads(1).thread_name("history"),
+            2 * NICE_INCREMENT,
+        )
+    }
+
+    fn build(builder: &mut Builder, increment: i32) -> anyhow::Result<Self> {
+        let behind = niceness() + increment;
+        let runtime = builder
             .enable_all()
-            .thread_name("clients")
             .on_thread_start(move || set_niceness(behind))
             .build();
         let runtime = runtime.context("starting the threads for clients")?;

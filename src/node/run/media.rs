@@ -112,6 +112,7 @@ impl Media {
             engine.candidates,
             reports,
             start.metrics.clone(),
+            member.history.measurer(),
         );
         clients.handle().spawn(sampling);
         let shards = Arc::new(shards);

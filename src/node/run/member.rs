@@ -36,11 +36,13 @@ use crate::audience::service::ViewerService;
 use crate::bus::{Bus, Redis};
 use crate::control::drain::Progress;
 use crate::data_dir::DataDir;
+use crate::history::{self, History};
 use crate::hub::Hub;
 use crate::keyring::Keyring;
 use crate::mesh::enroll::Enrollment;
 use crate::mesh::proto::discovery_server::DiscoveryServer;
 use crate::mesh::proto::forwarding_server::ForwardingServer;
+use crate::mesh::proto::history_server::HistoryServer;
 use crate::mesh::proto::mesh_server::MeshServer;
 use crate::mesh::proto::paths_server::PathsServer;
 use crate::mesh::proto::regions_server::RegionsServer;
@@ -54,7 +56,7 @@ use crate::secret::{self, Secrets};
 use crate::shard::paths::PathService;
 use crate::stats::Stats;
 use crate::takeover::Takeover;
-use crate::takeover::history::History;
+use crate::takeover::history::History as Takeovers;
 
 /// Maximum size of a message from another node, in bytes.
 const MESH_MESSAGE_MAX: usize = 4 * 1024 * 1024;
@@ -68,6 +70,7 @@ pub(super) struct Member {
     pub(super) audience: Audience,
     pub(super) paths: PathService,
     pub(super) stats: Stats,
+    pub(super) history: History,
     /// The admin service on the cluster port. Unset until the shards run.
     pub(super) admin_routes: LateRoutes,
     pub(super) forwarding: Forwarding,
@@ -118,6 +121,7 @@ impl Member {
         super::recovery::confirm(config, &addresses.cluster, &mut data, &channels).await?;
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
+        let log_at = group.applied().at;
         if config.is_single {
             data.set_admin_address(&addresses.admin)?;
         }
@@ -164,8 +168,8 @@ impl Member {
             config.cluster.failure_detection,
         );
         let hub = Hub::new(id, mesh.clone(), metrics.clone());
-        let history = History::new(id, metrics.clone());
-        let takeover = Takeover::new(id, group.clone(), hub.clone(), secrets.clone(), history);
+        let takeovers = Takeovers::new(id, metrics.clone());
+        let takeover = Takeover::new(id, group.clone(), hub.clone(), secrets.clone(), takeovers);
         let (inbound, arriving) = mpsc::channel(INBOUND_MAX);
         let enrollment = Enrollment {
             node: id,
@@ -205,10 +209,28 @@ impl Member {
         );
         let bus = Bus::new(config, redis, remote.clone(), metrics.clone());
         let stats = Stats::new(group.clone(), mesh.clone());
+        let history = History::new(history::Parts {
+            config: config.history.clone(),
+            data_dir: config.data_dir.clone(),
+            region: config.region.clone(),
+            boot,
+            log_at,
+            remote: remote.clone(),
+            stats: stats.clone(),
+            cipher: cipher.clone(),
+            metrics: metrics.clone(),
+            runtime: start.background.handle().clone(),
+        })?;
         let admin_routes = LateRoutes::new();
         let admin = once_set(admin_routes.clone(), STARTING);
         routes.set(
-            cluster_routes(remote, bus.clone(), stats.clone(), services).route(METHODS_PATH, admin),
+            cluster_routes(
+                remote,
+                bus.clone(),
+                (stats.clone(), history.clone()),
+                services,
+            )
+            .route(METHODS_PATH, admin),
         );
         start.set_activity("it joins the Raft group");
         tokio::select! {
@@ -242,6 +264,7 @@ impl Member {
             paths,
             forwarding,
             stats,
+            history,
             admin_routes,
             cipher,
             bus,
@@ -297,7 +320,7 @@ fn mark_obsolete(data: &mut DataDir, group: &Group, mismatch: Mismatch) -> anyho
 fn cluster_routes(
     remote: Remote,
     bus: Bus,
-    stats: Stats,
+    (stats, history): (Stats, History),
     (service, paths, viewers, forwarding): (MeshService, PathService, ViewerService, Forwarding),
 ) -> Router {
     let groups = Groups::from(remote.group.clone());
@@ -307,6 +330,8 @@ fn cluster_routes(
     let routes = routes.add_service(regions);
     let routes = routes.add_service(PathsServer::new(paths));
     let routes = routes.add_service(StatsServer::new(stats));
+    let history = HistoryServer::new(history).max_decoding_message_size(history::MESSAGE_BYTES_MAX);
+    let routes = routes.add_service(history);
     let routes = routes.add_service(ViewersServer::new(viewers));
     let routes = routes.add_service(ForwardingServer::new(forwarding));
     let routes = routes.add_service(WorkersServer::new(bus));

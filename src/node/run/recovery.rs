@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use flotilla_config::Config;
+use flotilla_history::store::Store;
 use flotilla_model::catalog::Value;
 use flotilla_model::command::LoggedCommand;
 use flotilla_model::id::{NodeId, UnixMillis};
@@ -18,7 +19,7 @@ use super::discovery::resolve_seeds;
 use super::{channels, group_config, offline_address};
 use crate::backup::{self, Backup, Opened};
 use crate::clock::wall_clock_ms;
-use crate::data_dir::{DataDir, RECOVERY};
+use crate::data_dir::{DataDir, HISTORY, RECOVERY, create_folder};
 use crate::keyring::Keyring;
 use crate::proposal::new_request;
 use crate::secret::Secrets;
@@ -125,6 +126,7 @@ impl<'a> Offline<'a> {
                         value.project()
                     ));
                 }
+                Value::Erasure(_) => {}
                 _ => records.push(format!("{} {} {name:?}", key.kind, key.id)),
             }
         }
@@ -236,6 +238,7 @@ pub async fn restore(
         cipher,
         certificate,
         lacks_catalog,
+        usage,
     } = backup.open(&keyring)?;
     let mut node = Offline::open(config).await?;
     // The node may start without the secret that has opened the backup.
@@ -269,6 +272,15 @@ pub async fn restore(
     }
     let mut restored = node.replace(image, header.taken_at_ms, false).await?;
     restored.lacks_catalog = lacks_catalog;
+    if !usage.is_empty() {
+        // The node passes the rows on like its own, and those that a store has already count once.
+        let folder = config.data_dir.join(HISTORY);
+        create_folder(&folder)?;
+        let store = Store::local(&folder, wall_clock_ms())?;
+        let written = store.write(&usage, &Default::default()).await;
+        store.close().await;
+        written.context("the state is restored, but not the usage")?;
+    }
     match certificate {
         Some(pem) => node.data.set_certificate(&pem)?,
         None => restored.lacks_certificate = node.data.certificate()?.is_none(),

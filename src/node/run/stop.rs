@@ -75,6 +75,7 @@ impl Node {
         // packets while their homes ask them to resume.
         self.wait_for_proxied_paths().await;
         self.wait_for_handover().await;
+        self.history.stop().await;
         self.group.shutdown().await;
         self.mesh.stop();
         let ports = [self.stop_cluster_port.take(), self.stop_admin_port.take()];

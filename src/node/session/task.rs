@@ -278,6 +278,13 @@ impl Task {
             self.inbox
                 .set_has_socket(matches!(self.link, Link::Open(_)));
             self.count_discards();
+            // The history must learn that the log now counts a promoted viewer's time.
+            if !kind_before.is_logged()
+                && self.session.kind().is_logged()
+                && std::mem::take(&mut self.attached)
+            {
+                self.attach().await;
+            }
             if !self.session.kind().checkpoints_session() {
                 continue;
             }
@@ -623,7 +630,21 @@ impl Task {
                 identity: self.session.identity().clone(),
                 sid: self.session.sid().clone(),
             };
-            let attach = ShardCommand::Attach(self.key, Box::new(subject), self.inbox.clone());
+            let state = self.node.group.state();
+            let known = state
+                .rooms
+                .get(&subject.room)
+                .zip(self.session.participant());
+            let client = known.map(|(room, participant)| {
+                Box::new(flotilla_history::measure::Client {
+                    room: room.name.clone(),
+                    session: room.sid.clone(),
+                    participant: participant.clone(),
+                    is_viewer: !self.session.kind().is_logged(),
+                })
+            });
+            let attach =
+                ShardCommand::Attach(self.key, Box::new(subject), client, self.inbox.clone());
             self.shard.handle.send(attach).await;
         }
     }

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use flotilla_control::stats::Subject;
 use flotilla_control::stats::diagnosis::Summary;
+use flotilla_history::measure::Client;
 use flotilla_media::command::{Command, PeerId};
 use flotilla_media::engine::Engine;
 use flotilla_media::path::Path;
-use flotilla_media::stats::{Hop, HopSample};
+use flotilla_media::stats::{Hop, HopSample, Transferred};
 use flotilla_model::id::UnixMillis;
 use flotilla_model::participant::LeaveReason;
 use tokio::sync::oneshot;
@@ -39,8 +40,10 @@ pub struct Report {
 
 /// The content of a [`Report`].
 pub enum Change {
-    /// A session has begun.
-    Began(SessionKey, Box<Subject>),
+    /// A session has begun, or its viewer was promoted.
+    Began(SessionKey, Box<Subject>, Option<Box<Client>>),
+    /// The bytes that the next samples lack.
+    Transferred(Vec<(PeerId, Transferred)>),
     /// These peer connections are established.
     Paths(Vec<(PeerId, Path)>),
     /// The periodic samples of all hops.
@@ -73,6 +76,7 @@ impl Shard {
 
     pub(super) fn sample(&mut self, now: Instant, engine: &mut Engine) {
         self.report(Change::Paths(engine.paths().collect()));
+        self.report(Change::Transferred(engine.take_transferred(true)));
         self.sampled_at = self.report(Change::Sampled(self.with_stall(engine.take_samples(now))));
         self.latency.export();
     }
@@ -86,10 +90,17 @@ impl Shard {
     ) {
         self.sessions.remove(&session);
         let mut samples = Vec::new();
+        // A call that is shorter than one sample has a path too.
+        let paths = session
+            .peers()
+            .into_iter()
+            .filter_map(|peer| Some((peer, engine.connected_path(peer)?)));
+        self.report(Change::Paths(paths.collect()));
         for peer in session.peers() {
             engine.handle_command(now, Command::ClosePeer { peer });
             samples.extend(engine.take_last_samples(now, peer));
         }
+        self.report(Change::Transferred(engine.take_transferred(false)));
         self.report(Change::Ended(session, self.with_stall(samples), departure));
     }
 

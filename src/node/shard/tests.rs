@@ -57,6 +57,7 @@ async fn engine_panic_notifies_sessions_and_restarts_the_engine() {
                     identity: "a".into(),
                     sid: "PA_1".into(),
                 }),
+                None,
                 inbox,
             ))
             .await;

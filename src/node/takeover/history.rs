@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use flotilla_control::takeover::{Mode, Trigger, choose_mode};
+use flotilla_control::takeover::{Cause, Mode, Trigger, choose_mode};
 use flotilla_model::State;
-use flotilla_model::cluster::{LossCause, NodeState};
+use flotilla_model::cluster::LossCause;
 use flotilla_model::event::{Event, RoomEvent};
 use flotilla_model::id::{Epoch, Identity, NodeId, ParticipantSid, RoomName, UnixMillis};
 use flotilla_model::participant::Participant;
@@ -25,50 +25,6 @@ pub const TAKEOVERS_MAX: usize = 10_000;
 const DETECTIONS_MAX: usize = 256;
 /// Longest time between the detection of a loss and its commit.
 const DETECTION_AGE_MAX: Duration = Duration::from_secs(30);
-
-/// Why a participant moved to another home, or got a new epoch on the same node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Cause {
-    /// The previous home was declared lost.
-    Lost(LossCause),
-    /// The previous home was removed from the cluster.
-    Removed,
-    /// The home restarted.
-    Restarted,
-    /// The previous home is draining.
-    Drained,
-    /// The client resumed at another node, or an operator moved it.
-    Moved,
-}
-
-impl Cause {
-    /// Returns the cause's label for metrics, logs and JSON.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Lost(cause) => cause.name(),
-            Self::Removed => "removed",
-            Self::Restarted => "restarted",
-            Self::Drained => "drained",
-            Self::Moved => "moved",
-        }
-    }
-
-    /// Derives a takeover's cause from the previous home's status in the replicated state before
-    /// and after the move.
-    fn of(before: &State, after: &State, from: NodeId, to: NodeId) -> Self {
-        let (Some(then), now) = (before.node(from), after.node(from)) else {
-            return Self::Moved;
-        };
-        match now.map(|now| (now.state, now.boot)) {
-            None => Self::Removed,
-            Some((NodeState::Lost { cause }, _)) => Self::Lost(cause),
-            Some((_, boot)) if from == to && boot != then.boot => Self::Restarted,
-            Some((NodeState::Draining, _)) => Self::Drained,
-            Some((NodeState::Serving, _)) => Self::Moved,
-        }
-    }
-}
 
 /// One participant's takeover. Times are wall clock, milliseconds since the Unix epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -333,6 +289,7 @@ fn observe(histogram: &Histograms, label: &'static str, took: Duration) {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_model::cluster::NodeState;
     use flotilla_model::command::Command;
 
     use super::*;

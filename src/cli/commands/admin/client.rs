@@ -101,6 +101,22 @@ async fn collect<T>(
     }
 }
 
+/// Like [`collect`], for a list whose pages have only their entries and the next token.
+pub(super) async fn pages<T>(
+    mut fetch: impl AsyncFnMut(Option<proto::Page>) -> anyhow::Result<(Vec<T>, String)>,
+) -> anyhow::Result<Vec<T>> {
+    let list = collect(async |page| {
+        let (entries, next_page_token) = fetch(page).await?;
+        Ok(ListPage {
+            entries,
+            next_page_token,
+            room_version: 0,
+            position: None,
+        })
+    });
+    Ok(list.await?.entries)
+}
+
 /// Data for `status`: the queried node's Raft status and node table, plus replication progress from
 /// the leader.
 pub(super) struct StatusView {
@@ -193,7 +209,7 @@ impl Client {
     }
 
     pub(super) async fn projects(&self) -> anyhow::Result<Vec<proto::Project>> {
-        let list = collect(async |page| {
+        let list = pages(async |page| {
             let consistency = self.consistency.into();
             let request = proto::ListRequest { consistency, page };
             let part = self
@@ -201,14 +217,9 @@ impl Client {
                     to.list_projects(request).await
                 })
                 .await?;
-            Ok(ListPage {
-                entries: part.projects,
-                next_page_token: part.next_page_token,
-                room_version: 0,
-                position: None,
-            })
+            Ok((part.projects, part.next_page_token))
         });
-        Ok(list.await?.entries)
+        list.await
     }
 
     /// Returns the console's URL. Its fragment signs in, and a browser sends that to no server.

@@ -264,7 +264,7 @@ fn position(position: Option<proto::Position>) -> Value {
     position.map(|it| render("Position", &it)).into()
 }
 
-fn render_all(name: &str, messages: &[impl prost::Message]) -> Value {
+pub(super) fn render_all(name: &str, messages: &[impl prost::Message]) -> Value {
     messages.iter().map(|it| render(name, it)).collect()
 }
 

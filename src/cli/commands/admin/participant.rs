@@ -50,6 +50,16 @@ pub(super) fn report(stats: &proto::GetParticipantStatsResponse, shows_history: 
     text
 }
 
+/// Renders the figures of whole hops.
+pub(super) fn totals(all: &[HopStats]) -> String {
+    let table = hops(all, |_, total| total);
+    if table.is_empty() {
+        "No hop has carried a track.\n".to_owned()
+    } else {
+        table.trim_fmt() + "\n"
+    }
+}
+
 /// Has no lines between its rows, so that the diagnosis stays on the screen.
 fn table(header: &[&str]) -> Table {
     let mut table = Table::new();

@@ -231,7 +231,9 @@ pub(super) fn takeovers(takeovers: &[proto::Takeover]) -> String {
 }
 
 pub(super) fn webhooks(events: &[proto::UndeliveredWebhook]) -> String {
-    let mut table = table(&["number", "id", "event", "room", "url", "age", "state"]);
+    let mut table = table(&[
+        "number", "id", "event", "room", "about", "url", "age", "state",
+    ]);
     for event in events {
         let state = if event.refused {
             format!("refused: {}", event.reason)
@@ -245,6 +247,9 @@ pub(super) fn webhooks(events: &[proto::UndeliveredWebhook]) -> String {
                 event.id.clone(),
                 event.event.clone(),
                 event.room.clone(),
+                format!("{} {}", event.identity, event.subject)
+                    .trim()
+                    .to_owned(),
                 event.url.clone(),
                 ago(event.created_at_ms),
                 state,

@@ -80,7 +80,7 @@ const METHODS: &[(Need, Where, &str)] = &[
         Where::AnyNode,
         "ListRooms GetRoom ListParticipants ListViewers GetParticipant GetParticipantStats ListTracks ListRoutes \
          ListTakeovers ListRecentTakeovers ListAgentWorkers ListAgentJobs ListIngresses ListEgresses ListAudience \
-         ListWebhooks",
+         ListWebhooks ListSessions GetSession ListSessionParticipants ListSessionEvents GetUsage",
     ),
     (
         Need::Role(Role::Viewer),
@@ -96,7 +96,7 @@ const METHODS: &[(Need, Where, &str)] = &[
         Need::Role(Role::Admin),
         Where::ThisNode,
         "UpdateProject CreateApiKey ListApiKeys DeleteApiKey AddProjectWebhook ListProjectWebhooks \
-         TestProjectWebhook DeleteProjectWebhook CreateAdminToken ListAdminTokens DeleteAdminToken",
+         TestProjectWebhook DeleteProjectWebhook CreateAdminToken ListAdminTokens DeleteAdminToken Erase",
     ),
     (
         Need::Operator,

@@ -146,7 +146,8 @@ impl AdminService {
             .filter(|one| {
                 one.kind == OperationKind::Egress
                     && one.room.is_in(&project)
-                    && pager.matches(&[one.id.as_str(), one.room.name()])
+                    && (pager.matches(&[one.id.as_str(), one.room.name()])
+                        || (describe_egress(one).outputs.iter()).any(|name| pager.matches(&[name])))
             })
             .collect();
         let rank = |one: &Operation| {

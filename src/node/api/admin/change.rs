@@ -1,13 +1,12 @@
 //! Admin RPCs that change the cluster.
 
-use std::time::Duration;
-
 use flotilla_control::drain;
+use flotilla_model::State;
 use flotilla_model::cluster::NodeState;
 use flotilla_model::command::{Command, Rejection, Reply};
 use flotilla_model::id::{Identity, NodeId, ProjectId, UnixMillis};
-use flotilla_model::participant::LeaveReason;
-use flotilla_raft::{Member, Position, ProposeError, Status as GroupView};
+use flotilla_model::participant::{LeaveReason, Participant};
+use flotilla_raft::{CompactError, Member, ProposeError};
 use tonic::Status;
 use tracing::info;
 
@@ -18,63 +17,25 @@ use crate::executor::{Durability, ExecuteError, Executor};
 use crate::proposal::new_request;
 use crate::regions::Remote;
 
-/// Timeout for building a Raft snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Poll interval while waiting for a Raft snapshot or log purge to finish.
-const SNAPSHOT_POLL: Duration = Duration::from_millis(20);
-
 impl AdminService {
     pub(super) async fn build_snapshot(
         &self,
         request: proto::TriggerSnapshotRequest,
     ) -> Result<proto::TriggerSnapshotResponse, Status> {
         let group = &self.context.group;
-        let wanted = group.status().applied;
-        let triggered = group.trigger_snapshot().await;
-        triggered.map_err(|error| error::of_proposal(&error))?;
-        let snapshot = self
-            .wait_for_position("snapshot", wanted, |status| status.snapshot)
-            .await?;
-        info!("snapshot built, as an operator asked");
-        if request.purge_log
-            && let Some(snapshot) = snapshot
-        {
-            let purged = group.purge_log(snapshot.index).await;
-            purged.map_err(|error| error::of_proposal(&error))?;
-            self.wait_for_position("purge of the log", Some(snapshot), |status| status.purged)
-                .await?;
-            info!(
-                up_to = snapshot.index,
-                "log before the snapshot forgotten, as an operator asked"
-            );
-        }
+        let snapshot = group.compact(request.purge_log).await;
+        let snapshot = snapshot.map_err(|error| match error {
+            CompactError::Proposal(error) => error::of_proposal(&error),
+            error => Status::deadline_exceeded(error.to_string()),
+        })?;
+        info!(
+            purges = request.purge_log,
+            "snapshot built, as an operator asked"
+        );
         Ok(proto::TriggerSnapshotResponse {
             position: self.position_now(),
             snapshot: snapshot.map(log_id),
             purged: group.status().purged.map(log_id),
-        })
-    }
-
-    /// Polls the Raft status until a log position reaches `wanted`, and returns that position. The
-    /// closure `of` extracts the position from the status.
-    async fn wait_for_position(
-        &self,
-        what: &str,
-        wanted: Option<Position>,
-        of: impl Fn(&GroupView) -> Option<Position>,
-    ) -> Result<Option<Position>, Status> {
-        let group = &self.context.group;
-        let wait_for_position = tokio::time::timeout(SNAPSHOT_TIMEOUT, async {
-            loop {
-                let at = of(&group.status());
-                if at >= wanted {
-                    return at;
-                }
-                tokio::time::sleep(SNAPSHOT_POLL).await;
-            }
-        });
-        wait_for_position.await.map_err(|_| {
-            Status::deadline_exceeded(format!("no {what} within {SNAPSHOT_TIMEOUT:?}"))
         })
     }
 
@@ -252,11 +213,7 @@ impl AdminService {
             .rooms
             .get(&room)
             .and_then(|room| room.participants.get(&identity));
-        // An encoder can neither mute nor unmute itself.
-        let is_encoder =
-            publisher.is_some_and(|one| !one.has_signalling() || one.ingress.is_some());
-        let may_unmute = state.project(&project).and_then(|own| own.remote_unmute);
-        if request.unmute && !is_encoder && !may_unmute.unwrap_or(self.context.may_unmute) {
+        if request.unmute && !self.may_unmute(&state, &project, publisher.map(|one| &**one)) {
             return Err(Status::failed_precondition(
                 "only its publisher may unmute this track, unless room.enable_remote_unmute is set",
             ));
@@ -279,6 +236,19 @@ impl AdminService {
             position: self.position_now(),
             room_version: reply.version.0,
         })
+    }
+
+    pub(super) fn may_unmute(
+        &self,
+        state: &State,
+        project: &ProjectId,
+        publisher: Option<&Participant>,
+    ) -> bool {
+        // An encoder can neither mute nor unmute itself.
+        let is_encoder =
+            publisher.is_some_and(|one| !one.has_signalling() || one.ingress.is_some());
+        let of_project = state.project(project).and_then(|own| own.remote_unmute);
+        is_encoder || of_project.unwrap_or(self.context.may_unmute)
     }
 
     /// Token timestamps are whole seconds. The setting alone spares those of this second, as in RoomService.

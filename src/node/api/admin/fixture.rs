@@ -73,7 +73,26 @@ impl Port {
             metrics.clone(),
         );
         let hub = crate::hub::Hub::new(NodeId(1), mesh.clone(), metrics.clone());
+        let cipher = crate::secret::Secrets::from("secret").credentials(None);
+        let call_stats = crate::stats::Stats::new(group.clone(), mesh.clone());
+        let history = crate::history::History::new(crate::history::Parts {
+            config: flotilla_config::HistoryConfig {
+                retention: std::time::Duration::ZERO,
+                bytes_max: 0,
+                database_url: None,
+            },
+            data_dir: data.path().to_owned(),
+            region: String::new(),
+            boot: BootId(1),
+            log_at: Default::default(),
+            remote: crate::regions::Remote::new(group.clone(), mesh.clone()),
+            stats: call_stats.clone(),
+            cipher: cipher.clone(),
+            metrics: metrics.clone(),
+            runtime: tokio::runtime::Handle::current(),
+        });
         let context = AdminContext {
+            history: history.expect("it has no database"),
             refused: metrics.services.admin_refused.clone(),
             backup_regions: Vec::new(),
             revokes_on_removal: false,
@@ -91,9 +110,9 @@ impl Port {
             keyring: crate::keyring::Keyring::of_cluster("secret".into()),
             keys: Default::default(),
             late: Default::default(),
-            cipher: crate::secret::Secrets::from("secret").credentials(None),
+            cipher,
             relay_health: Default::default(),
-            stats: crate::stats::Stats::new(group.clone(), mesh.clone()),
+            stats: call_stats,
             mesh,
             node: NodeId(1),
             group: group.clone(),

@@ -74,6 +74,7 @@ impl AdminService {
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
         // These leave the region healthy, because a rolling restart waits for that, and may be their cure.
         let mut warnings = Vec::from_iter(key_problem);
+        warnings.extend(self.context.history.problem());
         if let Some(budget) = group.nearly_used_budget() {
             warnings.push(format!(
                 "the state has {} bytes, and new rooms are refused at its budget of {budget}: delete rooms or \
@@ -145,10 +146,14 @@ impl AdminService {
         let pager = Pager::new(request.page.as_ref())?;
         let applied = self.applied(request.consistency).await?;
         let identity = Identity(request.page.unwrap_or_default().search);
+        let watched = self
+            .rooms_with_viewer(&applied.state, &project, &identity)
+            .await;
         let matching = || {
             applied.state.rooms_in(&project).filter(|room| {
                 pager.matches(&[room.name.name(), room.sid.as_str()])
                     || room.participants.contains_key(&identity)
+                    || watched.contains(&room.name)
             })
         };
         let rooms = matching().filter(|room| pager.is_after(&[room.name.name()]));

@@ -27,7 +27,10 @@ impl AdminService {
             .collect();
         api_keys.sort();
         let remaining = if draining(&context.group.state()).any(|node| node == context.node) {
-            context.drain.remaining()
+            Remaining {
+                copies_history: context.history.is_copying(),
+                ..context.drain.remaining()
+            }
         } else {
             Remaining::default()
         };
@@ -39,6 +42,7 @@ impl AdminService {
             forwarded: remaining.forwarded as u32,
             recordings: remaining.recordings as u32,
             closed: remaining.is_closed,
+            copies_history: remaining.copies_history,
         }
     }
 
@@ -93,6 +97,7 @@ impl AdminService {
                 forwarded: report.forwarded as usize,
                 recordings: report.recordings as usize,
                 is_closed: report.closed,
+                copies_history: report.copies_history,
             });
             (
                 node,

@@ -95,7 +95,14 @@ impl Admin for AdminService {
     ) -> Result<Response<Self::BackupStream>, Status> {
         let image = self.context.group.image().await;
         let image = image.map_err(|error| error::of_read(&error))?;
-        let source = self.context.backup_source.clone();
+        // The state is what brings a cluster back, so a database that is down must not prevent its backup.
+        let usage = self.context.history.usage_rows().await;
+        let source = backup::Source {
+            usage: usage
+                .inspect_err(|error| tracing::warn!(%error, "a backup lacks the usage"))
+                .ok(),
+            ..self.context.backup_source.clone()
+        };
         let keyring = self.context.keyring.clone();
         let cipher = self.context.cipher.clone();
         let taken_at_ms = self.context.group.time().0;
@@ -376,6 +383,52 @@ impl Admin for AdminService {
         self.evict_participant(scoped(request))
             .await
             .map(Response::new)
+    }
+
+    async fn list_sessions(
+        &self,
+        request: Request<proto::ListSessionsRequest>,
+    ) -> Result<Response<proto::ListSessionsResponse>, Status> {
+        self.sessions(scoped(request)).await.map(Response::new)
+    }
+
+    async fn get_session(
+        &self,
+        request: Request<proto::GetSessionRequest>,
+    ) -> Result<Response<proto::GetSessionResponse>, Status> {
+        self.session(scoped(request)).await.map(Response::new)
+    }
+
+    async fn list_session_participants(
+        &self,
+        request: Request<proto::ListSessionParticipantsRequest>,
+    ) -> Result<Response<proto::ListSessionParticipantsResponse>, Status> {
+        self.session_participants(scoped(request))
+            .await
+            .map(Response::new)
+    }
+
+    async fn list_session_events(
+        &self,
+        request: Request<proto::ListSessionEventsRequest>,
+    ) -> Result<Response<proto::ListSessionEventsResponse>, Status> {
+        self.session_events(scoped(request))
+            .await
+            .map(Response::new)
+    }
+
+    async fn get_usage(
+        &self,
+        request: Request<proto::GetUsageRequest>,
+    ) -> Result<Response<proto::GetUsageResponse>, Status> {
+        self.usage(scoped(request)).await.map(Response::new)
+    }
+
+    async fn erase(
+        &self,
+        request: Request<proto::EraseRequest>,
+    ) -> Result<Response<proto::EraseResponse>, Status> {
+        self.erase_subject(scoped(request)).await.map(Response::new)
     }
 
     async fn get_access(

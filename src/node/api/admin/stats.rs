@@ -2,6 +2,9 @@
 
 use flotilla_control::stats::diagnosis::Diagnosis;
 use flotilla_control::stats::{Ends, HopHistory, Interval, SessionHistory, Symptom};
+use flotilla_history::gap::Gap;
+use flotilla_history::row::storable;
+use flotilla_history::store::Filter;
 use flotilla_media::stats::LayerReason;
 use flotilla_model::id::{Identity, NodeId, ProjectId, RoomName};
 use tonic::Status;
@@ -9,6 +12,22 @@ use tonic::Status;
 use super::relay_stats::quality;
 use super::service::{AdminService, required};
 use super::{convert, proto};
+use crate::history::Reader;
+
+/// How long a diagnosis waits for the history. The nodes' own statistics need none.
+const HISTORY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+/// Number of an identity's stays that a diagnosis reads from the history.
+const STAYS_MAX: usize = 8;
+
+/// What the history has of a participant.
+#[derive(Default)]
+struct Stored {
+    session_id: String,
+    sessions: Vec<SessionHistory>,
+    /// The other participants' uplinks, and its relays.
+    sources: Vec<(Ends, HopHistory)>,
+    gaps: Vec<Gap>,
+}
 
 impl AdminService {
     pub(super) async fn participant_stats(
@@ -17,8 +36,23 @@ impl AdminService {
     ) -> Result<proto::GetParticipantStatsResponse, Status> {
         let room = &super::service::required_room(&project, &request.room)?;
         let identity = required("identity", &request.identity)?;
-        let (diagnosis, unreachable) = self.context.stats.diagnose(room.key(), identity).await;
-        if diagnosis.sessions.is_empty() {
+        let stored = self.stored(room, identity).await;
+        let (diagnosis, unreachable) = (self.context.stats)
+            .diagnose(room.key(), identity, stored.sessions, stored.sources)
+            .await;
+        // A node that still runs has what the history lacks of it.
+        let is_measured = |at| {
+            (diagnosis.sessions.iter()).any(|one| (one.began_at.0..one.seen_at.0).contains(&at))
+        };
+        let gap = stored
+            .gaps
+            .iter()
+            .find(|gap| !is_measured(gap.start.midpoint(gap.end)));
+        let result = match gap {
+            Some(gap) if diagnosis.problems.is_empty() => flotilla_history::call::unknown(gap),
+            _ => diagnosis.to_string(),
+        };
+        if diagnosis.sessions.is_empty() && gap.is_none() {
             self.catch_up().await;
             return Err(Status::not_found(
                 self.explain_absence(room, identity) + &name_unreachable(&unreachable),
@@ -31,7 +65,8 @@ impl AdminService {
             text: diagnosis.describe(problem),
         });
         Ok(proto::GetParticipantStatsResponse {
-            diagnosis: diagnosis.to_string() + &name_unreachable(&unreachable),
+            session_id: stored.session_id,
+            diagnosis: result + &name_unreachable(&unreachable),
             problems: problems.collect(),
             sessions: diagnosis.sessions.iter().map(session).collect(),
             hops: diagnosis
@@ -41,6 +76,47 @@ impl AdminService {
                 .collect(),
             unreachable_nodes: unreachable.iter().map(|node| node.0).collect(),
         })
+    }
+
+    /// Reads the newest call of an identity in a room from the history. A history that does not answer has none.
+    async fn stored(&self, room: &RoomName, identity: &str) -> Stored {
+        let filter = Filter {
+            identity: Some(identity.to_owned()),
+            room: Some(room.name().to_owned()),
+            ..Filter::default()
+        };
+        let identity = storable(identity);
+        let read = async move |reader: Reader| {
+            let Some(call) = reader.sessions(filter, 1, |_| true).await?.calls.pop() else {
+                return Ok(Stored::default());
+            };
+            let (own, mut others): (Vec<_>, Vec<_>) = call
+                .participants
+                .iter()
+                .partition(|one| one.identity == identity);
+            let own = &own[own.len().saturating_sub(STAYS_MAX)..];
+            others.retain(|one| {
+                one.bytes_in > 0
+                    && own
+                        .iter()
+                        .any(|own| own.joined_at < one.left_at.unwrap_or(u64::MAX))
+            });
+            let details = reader.details(&call, &[own, &others].concat()).await?;
+            let (sessions, relays): (Vec<_>, Vec<_>) =
+                own.iter().flat_map(|one| one.visits(&details)).unzip();
+            let visits = others.iter().flat_map(|one| one.visits(&details));
+            let uplinks =
+                visits.map(|(one, _)| (Ends::Uplink(one.subject.identity, one.node), one.uplink));
+            Ok(Stored {
+                sessions,
+                sources: uplinks.chain(relays.concat()).collect(),
+                gaps: own.iter().flat_map(|one| one.gaps.clone()).collect(),
+                session_id: call.id.clone(),
+            })
+        };
+        let project = room.project();
+        let read = tokio::time::timeout(HISTORY_TIMEOUT, self.context.history.read(&project, read));
+        read.await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     fn explain_absence(&self, name: &RoomName, identity: &str) -> String {
@@ -108,7 +184,7 @@ fn session(session: &SessionHistory) -> proto::SessionStats {
     }
 }
 
-fn hop(diagnosis: &Diagnosis, ends: &Ends, history: &HopHistory) -> proto::HopStats {
+pub(super) fn hop(diagnosis: &Diagnosis, ends: &Ends, history: &HopHistory) -> proto::HopStats {
     let (kind, identity, from_node, to_node) = match ends {
         Ends::Uplink(identity, node) => (
             proto::HopKind::Uplink,

@@ -12,13 +12,23 @@ use super::{convert, proto};
 use crate::takeover::history::TakeoverRecord;
 
 impl AdminService {
+    /// Returns this node's records, without those of erased people.
+    fn records(&self) -> Vec<TakeoverRecord> {
+        let erasures = self.context.history.erasures();
+        let mut records = self.context.takeovers.list(None);
+        records.retain(|one| {
+            erasures.person(one.room.project().as_str(), one.identity.as_str())
+                < Some(one.decided_at.0)
+        });
+        records
+    }
+
     pub(super) fn takeovers(
         &self,
         (project, request): (ProjectId, proto::ListTakeoversRequest),
     ) -> Result<proto::ListTakeoversResponse, Status> {
         let pager = Pager::new(request.page.as_ref())?;
-        let (takeovers, next_page_token) =
-            page(&pager, &project, self.context.takeovers.list(None).iter());
+        let (takeovers, next_page_token) = page(&pager, &project, self.records().iter());
         Ok(proto::ListTakeoversResponse {
             position: self.position_now(),
             takeovers,
@@ -34,11 +44,7 @@ impl AdminService {
             search: request.search.clone(),
             ..Default::default()
         }))?;
-        let (mut records, _) = page(
-            &pager,
-            &project,
-            self.context.takeovers.list(None).iter().rev(),
-        );
+        let (mut records, _) = page(&pager, &project, self.records().iter().rev());
         let state = self.context.group.state();
         let nodes = state
             .nodes

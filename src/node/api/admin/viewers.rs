@@ -1,6 +1,10 @@
 //! Admin RPCs that also reach viewers, which only their own nodes know.
 
+use std::collections::BTreeSet;
+
+use flotilla_model::State;
 use flotilla_model::id::{Identity, NodeId, ParticipantSid, ProjectId, RoomName};
+use futures_util::future::join_all;
 use tonic::Status;
 
 use super::page::Pager;
@@ -8,6 +12,9 @@ use super::read::find;
 use super::service::{AdminService, required, required_room};
 use super::{convert, proto};
 use crate::mesh::Unreachable;
+
+/// Number of rooms whose audience nodes one search asks at once.
+const SEARCHES_MAX: usize = 32;
 
 impl AdminService {
     pub(super) async fn viewers(
@@ -49,6 +56,32 @@ impl AdminService {
             next_page_token,
             unreachable_nodes,
         })
+    }
+
+    /// Returns the rooms that have a viewer with exactly this identity, on a node that answers.
+    pub(super) async fn rooms_with_viewer(
+        &self,
+        state: &State,
+        project: &ProjectId,
+        identity: &Identity,
+    ) -> BTreeSet<RoomName> {
+        let rooms = state
+            .rooms_in(project)
+            .take_while(|_| !identity.0.is_empty());
+        let rooms = Vec::from_iter(rooms.filter(|room| !room.audience_nodes().is_empty()));
+        let mut found = BTreeSet::new();
+        for part in rooms.chunks(SEARCHES_MAX) {
+            let searches = part.iter().map(|room| {
+                self.context
+                    .audience
+                    .find(room, std::slice::from_ref(identity), Vec::new())
+            });
+            let results = part.iter().zip(join_all(searches).await);
+            let hits = results
+                .filter(|(_, result)| result.as_ref().is_ok_and(|viewers| !viewers.is_empty()));
+            found.extend(hits.map(|(room, _)| room.name.clone()));
+        }
+        found
     }
 
     fn local_viewers(
@@ -107,6 +140,7 @@ impl AdminService {
                 participant: Some(convert::participant(one)),
                 tracks,
                 viewer: false,
+                may_unmute: self.may_unmute(&applied.state, &project, Some(one)),
             });
         }
         let request = proto::ListViewersRequest {
@@ -126,6 +160,7 @@ impl AdminService {
                 participant,
                 tracks: Vec::new(),
                 viewer: true,
+                may_unmute: false,
             }),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_model::command::Command;
 use flotilla_model::id::ProjectId;
-use flotilla_model::webhook::{Outbox, QueuedEvent, Receiver, WebhookCommand};
+use flotilla_model::webhook::{Notice, Outbox, QueuedEvent, Receiver, WebhookCommand};
 use flotilla_signal::api::webhook;
 use tonic::Status;
 use tracing::info;
@@ -32,7 +32,14 @@ impl AdminService {
             let key = format!("{number:020}");
             let event = pager.is_after(&[&key]).then(|| describe(number, event))?;
             pager
-                .matches(&[&event.room, &event.event, &event.id, &event.url])
+                .matches(&[
+                    &event.room,
+                    &event.event,
+                    &event.id,
+                    &event.url,
+                    &event.identity,
+                    &event.subject,
+                ])
                 .then(|| (vec![key], event))
         }));
         Ok(proto::ListWebhooksResponse {
@@ -123,7 +130,19 @@ fn undelivered<'a>(
 fn describe(number: u64, (receiver, queued, reason): Undelivered<'_>) -> proto::UndeliveredWebhook {
     let (event, id) = webhook::name_and_id(queued).unwrap_or_default();
     let url = Url::parse(&receiver.url).map(|url| url.origin().ascii_serialization() + url.path());
+    let notice = queued.content().map(|(_, notice)| notice);
+    let identity = notice.iter().flat_map(Notice::identities).next();
     proto::UndeliveredWebhook {
+        identity: identity.map(ToString::to_string).unwrap_or_default(),
+        subject: match &notice {
+            Some(Notice::Published(.., track) | Notice::Unpublished(.., track)) => {
+                track.sid.to_string()
+            }
+            Some(Notice::Job(of)) => of.job.id().0,
+            Some(Notice::Ingress(ingress, ..)) => ingress.id.to_string(),
+            Some(Notice::Operation(operation)) => operation.id.to_string(),
+            _ => String::new(),
+        },
         number,
         id,
         event,

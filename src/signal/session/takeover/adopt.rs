@@ -240,6 +240,16 @@ impl Session {
         }
     }
 
+    /// Returns the participant's record, from the join's commit or the takeover's start until the leave.
+    #[must_use]
+    pub fn participant(&self) -> Option<&Arc<Participant>> {
+        match &self.phase {
+            Phase::Live(live) => Some(&live.me),
+            Phase::Adopting(adoption) => Some(&adoption.initial),
+            _ => None,
+        }
+    }
+
     /// Whether another node's claim with this epoch ends the session.
     ///
     /// A standby's claim can arrive while the client already resumes here. That resume moves the participant again, so it stays.

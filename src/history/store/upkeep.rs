@@ -1,0 +1,206 @@
+//! Keeps a store small: retention, the limit of its file, and the sealing of usage.
+
+use sqlx::Row as _;
+
+use super::{Result, Sql, Store, number};
+use crate::erasure::Erasures;
+use crate::row::{Kind, Row, Rows};
+use crate::time::{DAY_MS, day_of};
+use crate::usage::{self, KEPT_MS, SEAL_DELAY_MS};
+
+/// Number of rows that one statement deletes. Other writes wait for it.
+const DELETED_MAX: u64 = 2_000;
+/// Number of sessions that one statement evicts.
+const EVICTED_MAX: u64 = 200;
+
+impl Store {
+    /// Deletes the rows for which the condition holds that `condition` appends.
+    async fn delete(&self, condition: impl Fn(Sql) -> Sql) -> Result<()> {
+        loop {
+            let sql = Sql::new(
+                "DELETE FROM records WHERE (session, kind, key) IN (SELECT session, kind, key FROM records WHERE ",
+            );
+            if self
+                .execute(condition(sql).and(" LIMIT ?)").number(DELETED_MAX))
+                .await?
+                < DELETED_MAX
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Deletes what has ended longer ago than its kind stays, and the meters of sealed days.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn expire(&self, now: u64, retention_ms: u64) -> Result<()> {
+        for kind in 1..=Kind::COVERAGE.0 {
+            let kept_ms = if Kind(kind) < Kind::LASTING {
+                retention_ms
+            } else {
+                KEPT_MS
+            };
+            let before = now.saturating_sub(kept_ms);
+            (self.delete(|sql| {
+                sql.and("kind = ? AND ended_at < ?")
+                    .number(kind.into())
+                    .number(before)
+            }))
+            .await?;
+        }
+        // A meter with a term may have come from another region, which must still learn that it has lost it.
+        let sealed = "kind = 7 AND ended_at < ? AND region = ? AND version < 4294967296";
+        for (region, until) in self.ends_by_region(Kind::SEALED).await? {
+            self.delete(|sql| sql.and(sealed).number(until).text(&region))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Replaces a region's meters of the days before `now` by their sums. The store must have all of them.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn seal(&self, region: &str, now: u64) -> Result<()> {
+        let sealed = self.ends_by_region(Kind::SEALED).await?.remove(region);
+        let until = day_of(now.saturating_sub(SEAL_DELAY_MS));
+        let days = sealed.unwrap_or(0).max(until.saturating_sub(KEPT_MS))..until;
+        if days.is_empty() {
+            return Ok(());
+        }
+        let meters = self.meters(("region = ?", region), &days).await?;
+        // Without a sum there is nothing to seal, and a restored backup may still bring those days' meters.
+        let mut rows = usage::add_up(
+            meters
+                .iter()
+                .flat_map(|group| group.rows(days.clone(), now)),
+        );
+        if rows.is_empty() {
+            return Ok(());
+        }
+        // Its kind sorts last, so no sink gets it before the sums.
+        rows.push(Row {
+            kind: Kind::SEALED,
+            key: region.to_owned(),
+            version: until,
+            region: region.to_owned(),
+            at: until,
+            ended_at: Some(until),
+            ..Row::default()
+        });
+        self.write(&rows, &Erasures::default()).await
+    }
+
+    /// Returns a region's rows that have begun before `before`, and have no end.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn open_rows(&self, region: &str, before: u64) -> Result<Vec<Row>> {
+        let sql =
+            "FROM records WHERE kind IN (1, 2, 7) AND ended_at IS NULL AND region = ? AND at < ?";
+        let rows = self.fetch_rows(Sql::rows(false).and(sql).text(region).number(before));
+        Ok(Rows::from_iter(rows.await?).into_vec())
+    }
+
+    /// Returns the bytes that the rows of a local store take.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn size(&self) -> Result<u64> {
+        let sql = "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count, pragma_page_size";
+        Ok(self.fetch_number(Sql::new(sql)).await?.unwrap_or(0))
+    }
+
+    /// Returns free pages of a local store to the file system, if there are more than it will soon use.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn shrink(&self, bytes_max: u64) -> Result<()> {
+        let spare = "SELECT page_count * page_size > ? OR freelist_count * 4 > page_count, freelist_count \
+                     FROM pragma_page_count, pragma_freelist_count, pragma_page_size";
+        while let Some(row) = self.fetch(Sql::new(spare).number(bytes_max)).await?.first()
+            && number(row, 0)? > 0
+            && number(row, 1)? > 16
+        {
+            self.execute(Sql::new("PRAGMA incremental_vacuum(1000)"))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the oldest sessions of the project with the most stays, until a local store takes at most
+    /// `bytes_max`. Returns their number.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn evict(&self, bytes_max: u64) -> Result<u64> {
+        let mut count = 0;
+        while self.size().await? > bytes_max {
+            let projects = "SELECT project FROM (SELECT project FROM records WHERE kind = 2 \
+                            UNION ALL SELECT project FROM records WHERE kind = 1) GROUP BY 1 ORDER BY count(*) DESC";
+            let before = count;
+            for project in self.fetch(Sql::new(projects)).await? {
+                count += self.evict_day(project.try_get(0)?, bytes_max).await?;
+                if count > before {
+                    break;
+                }
+            }
+            // Only running calls and usage are left.
+            if count == before {
+                break;
+            }
+        }
+        Ok(count)
+    }
+
+    /// Deletes a project's ended sessions of its oldest day, but stops a tenth below `bytes_max`.
+    async fn evict_day(&self, project: String, bytes_max: u64) -> Result<u64> {
+        let mut count = 0;
+        let mut day = None;
+        while self.size().await? > bytes_max - bytes_max / 10 {
+            let sql = Sql::rows(false)
+                .and("FROM records WHERE kind = 1 AND project = ? AND +ended_at IS NOT NULL");
+            let mut oldest = (self.fetch_rows(
+                sql.and(" ORDER BY at LIMIT ?")
+                    .text(&project)
+                    .number(EVICTED_MAX),
+            ))
+            .await?;
+            let day = *day.get_or_insert(oldest.first().map_or(0, |row| day_of(row.at)));
+            oldest.retain(|row| row.at < day + DAY_MS);
+            let Some(last) = oldest.last() else {
+                break;
+            };
+            let gap = Row {
+                kind: Kind::GAP,
+                key: format!("{project}/{}/{}", day / DAY_MS, last.region),
+                version: last.at,
+                project: project.clone(),
+                region: last.region.clone(),
+                name: super::EVICTED.to_owned(),
+                at: day,
+                ended_at: Some(last.at + 1),
+                ..Row::default()
+            };
+            let ids = Vec::from_iter(oldest.into_iter().map(|row| row.session));
+            let delete = Sql::new("DELETE FROM records WHERE session IN ").list(&ids);
+            self.commit(&[gap], &Erasures::default(), Some(delete))
+                .await?;
+            count += ids.len() as u64;
+        }
+        Ok(count)
+    }
+
+    /// Deletes the rows that the database has got from this buffer, except the coverage for the next start.
+    /// The rows of other nodes go too, so their cursors start again.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn trim(&self, until: u64) -> Result<()> {
+        self.execute(Sql::new("DELETE FROM cursors WHERE seq >= 0"))
+            .await?;
+        self.delete(|sql| sql.and("seq <= ? AND +kind <> 10").number(until))
+            .await
+    }
+}

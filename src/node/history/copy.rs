@@ -1,0 +1,284 @@
+//! Copies the local store's rows to its sinks, and serves the `History` service of the cluster port.
+//!
+//! Every node offers all its rows to the voters, or to the database. The leader also offers the usage to one node
+//! of each other region. A sink offers on what was new to it, so a row that one voter has reaches all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use flotilla_history::row::encode;
+use flotilla_history::store::{Offer, StoreError};
+use flotilla_model::id::{BootId, NodeId};
+use flotilla_raft::interval::aligned_interval;
+use flotilla_raft::{Lane, PeerChannel};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Request, Response, Status};
+
+use super::{BATCH_TIME, History, Inner};
+use crate::mesh::proto::history_client::HistoryClient;
+use crate::mesh::proto::history_server::History as Service;
+use crate::mesh::proto::{
+    OfferReply, OfferRequest, ScrubReply, ScrubRequest, SelectReply, SelectRequest,
+};
+
+/// Maximum size of an offer or of a query's reply.
+pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Timeout for one offer.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after the start in which the other voters begin to offer what this one has missed.
+const FIRST_OFFERS_TIME: Duration = Duration::from_secs(5);
+
+/// A store that gets this node's rows. A new process may have a new store, so it is a new sink.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Sink {
+    Database,
+    Voter(NodeId, BootId),
+    /// A node of another region.
+    Region(NodeId, BootId),
+}
+
+/// How far a sink has got.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Delivery {
+    /// It has more than one offer to catch up on.
+    Behind,
+    /// It had all rows up to this sequence number at the last offer.
+    Current(u64),
+    Failing,
+}
+
+pub(super) fn client(channel: PeerChannel) -> HistoryClient<PeerChannel> {
+    HistoryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+impl History {
+    /// Keeps one task for each sink.
+    pub(super) async fn copy(&self) {
+        let mut tasks = JoinSet::new();
+        let mut running = BTreeMap::new();
+        let mut ticker = aligned_interval(BATCH_TIME);
+        loop {
+            let wanted = self.sinks();
+            for (sink, task) in running.extract_if(.., |sink, _| !wanted.contains(sink)) {
+                tokio::task::AbortHandle::abort(&task);
+                self.progress().sinks.remove(&sink);
+            }
+            for sink in wanted {
+                running.entry(sink).or_insert_with(|| {
+                    self.progress().sinks.insert(sink, Delivery::Behind);
+                    tasks.spawn(self.clone().copy_to(sink))
+                });
+            }
+            while tasks.try_join_next().is_some() {}
+            ticker.tick().await;
+        }
+    }
+
+    async fn copy_to(self, sink: Sink) {
+        let Some(local) = &self.local else {
+            return;
+        };
+        let mut written = local.watch();
+        let mut cursor = None;
+        loop {
+            let is_stopping = self.is_stopping.notified();
+            written.mark_unchanged();
+            let sent = async {
+                let offer = local
+                    .offer(cursor, matches!(sink, Sink::Region(..)))
+                    .await?;
+                let end = offer.is_last.then_some(offer.until);
+                let confirmed = self.send(sink, offer).await?;
+                cursor = Some(confirmed);
+                Ok(end.filter(|end| *end <= confirmed))
+            };
+            let sent = sent.await;
+            let delivery = match sent {
+                Ok(Some(until)) => Delivery::Current(until),
+                Ok(None) => Delivery::Behind,
+                Err(_) => Delivery::Failing,
+            };
+            self.progress().sinks.insert(sink, delivery);
+            if sink == Sink::Database {
+                self.note("copy to its database", sent.map(drop));
+            }
+            if delivery != Delivery::Behind {
+                let _ = timeout(BATCH_TIME, is_stopping).await;
+            }
+            if matches!(delivery, Delivery::Current(_)) {
+                let _ = written.changed().await;
+            }
+        }
+    }
+}
+
+impl Inner {
+    fn sinks(&self) -> BTreeSet<Sink> {
+        if self.database.is_some() {
+            return [Sink::Database].into();
+        }
+        let remote = &self.parts.remote;
+        let state = remote.group.state();
+        let boot = |node| Some((node, state.node(node)?.boot));
+        let voters = remote
+            .group
+            .voters()
+            .1
+            .into_iter()
+            .filter(|node| *node != remote.mesh.own_id());
+        let mut sinks = BTreeSet::from_iter(
+            voters
+                .filter_map(boot)
+                .map(|(node, boot)| Sink::Voter(node, boot)),
+        );
+        if self.is_leader() {
+            let others = state.regions.others();
+            let nodes = others
+                .filter_map(|(region, _)| boot(remote.reachable_nodes(&state, region).min()?));
+            sinks.extend(nodes.map(|(node, boot)| Sink::Region(node, boot)));
+        }
+        sinks
+    }
+
+    async fn send(&self, sink: Sink, offer: Offer) -> Result<u64, StoreError> {
+        let mesh = &self.parts.remote.mesh;
+        match (sink, &self.database) {
+            (Sink::Voter(node, _) | Sink::Region(node, _), _) => {
+                let request = OfferRequest {
+                    offer: encode(&offer).into(),
+                    node: mesh.own_id().0,
+                };
+                let rpc = async |channel| client(channel).offer(request).await;
+                let reply = mesh.call(node, Lane::Bulk, OFFER_TIMEOUT, rpc).await;
+                Ok(reply.map_err(|error| StoreError(error.to_string()))?.cursor)
+            }
+            (Sink::Database, Some(database)) => {
+                within(OFFER_TIMEOUT, database.accept(offer, &self.erasures())).await
+            }
+            (Sink::Database, None) => Err(StoreError("no database is configured".to_owned())),
+        }
+    }
+
+    /// Whether a voter that answers, or the database, lacks more than the last second of this node's rows.
+    #[must_use]
+    pub fn is_copying(&self) -> bool {
+        let progress = self.progress();
+        let mut sinks = self.sinks().into_iter().take_while(|_| self.is_on());
+        sinks.any(|sink| match (sink, progress.sinks.get(&sink)) {
+            (Sink::Region(..), _) | (_, Some(Delivery::Current(_))) => false,
+            (Sink::Voter(..), Some(Delivery::Failing)) => false,
+            _ => true,
+        })
+    }
+
+    /// Waits until each sink has all rows, or fails.
+    pub(super) async fn await_copies(&self) {
+        let last = self
+            .local
+            .as_ref()
+            .map_or(0, |local| *local.watch().borrow());
+        let lacks_rows = |delivery: &Delivery| match delivery {
+            Delivery::Behind => true,
+            Delivery::Current(until) => *until < last,
+            Delivery::Failing => false,
+        };
+        while self.progress().sinks.values().any(lacks_rows) {
+            self.is_stopping.notify_waiters();
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Whether the other voters have offered what this one has missed before its start.
+    pub(super) fn has_caught_up(&self) -> bool {
+        let mesh = &self.parts.remote.mesh;
+        let sources = &self.progress().sources;
+        let is_offering = |at: &Option<Instant>| at.is_some_and(|at| at.elapsed() < OFFER_TIMEOUT);
+        let has_offered = |node: &NodeId| {
+            *node == mesh.own_id() || mesh.is_unreachable(*node) || sources.contains_key(&node.0)
+        };
+        !sources.values().any(is_offering)
+            && (self.started.elapsed() > FIRST_OFFERS_TIME
+                || self.group().voters().1.iter().all(has_offered))
+    }
+}
+
+/// Gives up on a store that does not answer.
+pub(super) async fn within<T>(
+    time: Duration,
+    work: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, StoreError> {
+    let silent = || StoreError(format!("the database has not answered for {time:?}"));
+    timeout(time, work).await.unwrap_or_else(|_| Err(silent()))
+}
+
+fn decode<T: for<'a> minicbor::Decode<'a, ()>>(bytes: &[u8]) -> Result<T, Status> {
+    minicbor::decode(bytes).map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn unavailable(error: impl ToString) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+impl History {
+    /// Runs `work` on the history's thread, because the cluster port's also runs Raft.
+    async fn serve<T: Send + 'static, F: Future<Output = Result<T, Status>> + Send + 'static>(
+        &self,
+        work: impl FnOnce(Self) -> F,
+    ) -> Result<Response<T>, Status> {
+        let done = self.parts.runtime.spawn(work(self.clone())).await;
+        done.map_err(unavailable)?.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl Service for History {
+    async fn offer(&self, request: Request<OfferRequest>) -> Result<Response<OfferReply>, Status> {
+        let OfferRequest { offer, node } = request.into_inner();
+        let accept = async move |this: Self| {
+            let offer: Offer = decode(&offer)?;
+            let end = offer.is_last.then_some(offer.until);
+            let local = this.writable().map_err(unavailable)?;
+            let cursor = local
+                .accept(offer, &this.erasures())
+                .await
+                .map_err(unavailable)?;
+            let mut progress = this.progress();
+            let offered_at = progress
+                .sources
+                .entry(node)
+                .or_insert_with(|| Some(Instant::now()));
+            let is_complete = offered_at.is_none() || end.is_some_and(|end| end <= cursor);
+            *offered_at = (!is_complete).then(Instant::now);
+            Ok(OfferReply { cursor })
+        };
+        self.serve(accept).await
+    }
+
+    async fn select(
+        &self,
+        request: Request<SelectRequest>,
+    ) -> Result<Response<SelectReply>, Status> {
+        let request = request.into_inner();
+        let select = async move |this: Self| {
+            let select = decode(&request.select)?;
+            let found = if request.is_local {
+                this.select_here(&request.project, &select).await
+            } else {
+                this.select_in_region(&request.project, &select).await
+            };
+            let found = found.map_err(unavailable)?;
+            Ok(SelectReply {
+                rows: encode(&found.rows).into(),
+                behind_since_ms: found.behind_since,
+            })
+        };
+        self.serve(select).await
+    }
+
+    async fn scrub(&self, request: Request<ScrubRequest>) -> Result<Response<ScrubReply>, Status> {
+        let id = request.into_inner().erasure;
+        let scrub = async move |this: Self| this.scrub_for(&id).await.map_err(unavailable);
+        Ok(self.serve(scrub).await?.map(|()| ScrubReply {}))
+    }
+}
