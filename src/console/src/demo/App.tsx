@@ -75,7 +75,7 @@ function CallPanel({ demo }: { demo: Demo }) {
 }
 
 function FailoverPanel({ demo: { failover, nodes } }: { demo: Demo }) {
-  const note = failover && (failover.isFinal ? `Times count from the failure of node ${failover.node}` : 'Measuring…');
+  const note = failover && (failover.isFinal ? `Times count from the ${failover.isDrain ? 'drain' : 'failure'} of node ${failover.node}` : 'Measuring…');
   return (
     <Panel id="failover" title="Failover" note={note}>
       {failover ? (
@@ -93,7 +93,7 @@ function TimelinePanel({ demo: { frames, view, nodes, failover, now, nameOf } }:
     name: nameOf(identity),
     spans: frames.spans(identity, now, (at) => homeOf(view, identity, at)).filter(({ to }) => to > now - TIMELINE_MS),
   }));
-  const mark = failover && { at: failover.at, text: `node ${failover.node} crashed` };
+  const mark = failover && { at: failover.at, text: `node ${failover.node} ${failover.event}` };
   return (
     <Panel id="frames" title="Video frames" note="Measured from the frames that this window decodes">
       {rows.length ? (

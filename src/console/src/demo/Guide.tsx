@@ -122,10 +122,10 @@ function killButton({ view, nodes, settings, mayKill, kill }: Demo): Step['butto
   return { label, isKill: true, run: mayKill ? () => kill(target.id) : undefined };
 }
 
-function outcome({ node, rows, isFinal }: Failover, { nodes, settings }: Demo): Pick<Step, 'title' | 'text'> {
+function outcome({ node, event, isDrain, rows, isFinal }: Failover, { nodes, settings }: Demo): Pick<Step, 'title' | 'text'> {
   const isResuming = ({ from, to, resumedMs, gap }: FailoverRow) => from !== to && (resumedMs === null || gap?.open);
   if (!isFinal && rows.some(isResuming)) {
-    return { title: `Node ${node} is down`, text: 'Its participants are resuming their sessions on the other nodes.' };
+    return { title: `Node ${node} is ${isDrain ? 'draining' : 'down'}`, text: 'Its participants are resuming their sessions on the other nodes.' };
   }
   const label = (id: number) => nodeLabel(nodes.find((node) => node.id === id) ?? { id, region: null });
   const sentences = rows
@@ -142,5 +142,5 @@ function outcome({ node, rows, isFinal }: Failover, { nodes, settings }: Demo): 
     sentences.push(`Node ${node} was your own node, so every picture was affected.`);
   }
   const isIntact = rows.every(({ to, gap }) => typeof to === 'number' && !(gap?.open && gap.ms > FREEZE_MS));
-  return { title: isIntact ? `Node ${node} crashed, and the call continued` : `Node ${node} crashed`, text: sentences.join(' ') };
+  return { title: `Node ${node} ${event}${isIntact ? ', and the call continued' : ''}`, text: sentences.join(' ') };
 }

@@ -10,6 +10,10 @@ import type { FrameLog } from './frames';
 
 export interface Failover {
   node: number;
+  /** What has happened to the node, such as `crashed`. */
+  event: string;
+  /** Whether the node has handed its participants over, and still runs. */
+  isDrain: boolean;
   /** Time of the failure, in milliseconds since 1970. */
   at: number;
   /** End of the measured period. */
@@ -33,18 +37,27 @@ const MEASURE_MS_MAX = 40_000;
 /** Age up to which a takeover can start a new measurement. */
 const DETECT_MS_MAX = 15_000;
 
-/** Starts to measure the failure of `node` at the time `at`. */
-export function beginFailover(node: number, at: number, view: ClusterView, nameOf: NameOf): Failover {
+/** The causes of takeovers that are no crash. */
+const EVENTS: Record<string, string> = {
+  drained: 'was drained',
+  stopped: 'was stopped',
+  removed: 'was removed',
+  unreachable: 'stopped responding',
+  stalled: 'stalled',
+};
+
+/** Starts to measure the failure or drain of `node` at the time `at`. `cause` is that of a takeover. */
+export function beginFailover({ node, at, cause }: { node: number; at: number; cause: string }, view: ClusterView, nameOf: NameOf): Failover {
   const rows = (view.room?.participants ?? []).map(({ identity, node: home }): FailoverRow => {
     const from = homeOf(view, identity, at - 1) ?? home;
     const to = from === node ? 'moving' : from;
     return { identity, name: nameOf(identity), from, to, committedMs: null, resumedMs: null, gap: null };
   });
   rows.sort((one, other) => Number(other.from === node) - Number(one.from === node) || one.name.localeCompare(other.name));
-  return { node, at, until: at + SETTLE_MS, isFinal: false, rows };
+  return { node, event: EVENTS[cause] ?? 'crashed', isDrain: cause === 'drained', at, until: at + SETTLE_MS, isFinal: false, rows };
 }
 
-/** Finds a failure after the time `since` that this page did not cause, such as a kill in another window. */
+/** Finds a failure or drain after the time `since` that this page did not cause, such as a kill in another window. */
 export function detectFailure(since: number, { view, now }: Observation): Takeover | undefined {
   const isDown = (id: number) => view.nodes.some((node) => node.id === id && !node.alive);
   const earliest = Math.max(since, now - DETECT_MS_MAX);

@@ -48,7 +48,7 @@ export function useDemo(initial: Settings) {
     const observation = { view, frames, now: Date.now() };
     setFailover((current) => {
       const lost = current && !current.isFinal ? undefined : detectFailure(current?.until ?? call.startedAt, observation);
-      const next = lost ? beginFailover(lost.from, lost.heard_at ?? lost.decided_at, view, nameOf) : current;
+      const next = lost ? beginFailover({ node: lost.from, at: lost.heard_at ?? lost.decided_at, cause: lost.cause }, view, nameOf) : current;
       return next && measureFailover(next, observation);
     });
   }, [now, view, call]);
@@ -88,14 +88,14 @@ export function useDemo(initial: Settings) {
     if (!view) return;
     log(`killing node ${node}`);
     setError(null);
-    setFailover(beginFailover(node, Date.now(), view, nameOf));
+    setFailover(beginFailover({ node, at: Date.now(), cause: 'crashed' }, view, nameOf));
     killNode(node).catch((cause: unknown) => {
       report(`Node ${node} was not killed`)(cause);
       setFailover(null);
     });
   }
 
-  const nodes = view ? nodesOf(view, nameOf, failover && now < failover.at + DOWN_MS ? failover.node : null) : [];
+  const nodes = view ? nodesOf(view, nameOf, failover && !failover.isDrain && now < failover.at + DOWN_MS ? failover.node : null) : [];
   const isUp = (id: number) => nodes.some((node) => node.id === id && node.role !== 'down');
   const relays = view ? relaysOf(view, call?.room ?? null, nameOf) : [];
   const isMeasuring = call !== null && failover !== null && !failover.isFinal;
