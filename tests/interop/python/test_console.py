@@ -117,7 +117,7 @@ class Console:
 async def console_at(address, scheme="http", takes_screenshots=True):
     """Opens the console. It must throw no error, and request nothing from another origin."""
     url, violations = f"{scheme}://{address}", []
-    flags = ["--disable-gpu", "--host-resolver-rules=MAP *.test 127.0.0.1"]
+    flags = ["--disable-gpu", "--host-resolver-rules=MAP *.test 127.0.0.1", "--allow-loopback-in-peer-connection"]
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=os.environ.get("FLOTILLA_CHROMIUM", "/usr/bin/chromium"), args=flags)
         page = await (await browser.new_context(ignore_https_errors=True)).new_page()

@@ -244,7 +244,7 @@ def test_each_role_is_offered_only_what_it_may_do(node):
                 await console.open()
                 await console.sign_in(tokens[role])
                 await console.shows("h1", "Rooms")
-                await expect(console.page.locator("#top nav a")).to_have_text(["Rooms", "Activity", "Projects"])
+                await expect(console.page.locator("#top nav a")).to_have_text(["Rooms", "Calls", "Activity", "Projects"])
                 if not scope:
                     await console.press("button", "default")
                     await console.press("link", "acme")
@@ -257,7 +257,7 @@ def test_each_role_is_offered_only_what_it_may_do(node):
                 await expect(buttons).to_have_count(0)
                 await console.press("link", "acme")
                 await console.shows("#limits", "Participants1")
-                await expect(buttons).to_have_text(in_project)
+                await expect(buttons).to_have_text(["Download CSV", *in_project])
                 await console.has(0, ".notice, #connection")
                 assert not calls & lacking
                 if role != "admin":

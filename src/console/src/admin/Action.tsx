@@ -2,7 +2,7 @@
 
 import { Code, ConnectError, type CallOptions } from '@connectrpc/connect';
 import { useMutation } from '@tanstack/react-query';
-import { createContext, use, useEffect, useRef, useState, type ReactNode, type SubmitEvent } from 'react';
+import { createContext, use, useEffect, useRef, useState, type MouseEvent, type ReactNode, type SubmitEvent } from 'react';
 
 import { explain, isSilent, queries, within, type Scope } from './api';
 import { Name, visible } from './elements';
@@ -29,6 +29,13 @@ interface Request<Response = unknown> extends Scope {
   show?(response: Response): ReactNode;
 }
 
+/** The second click of a double click hits whatever the first one has put there, such as a button that confirms. */
+function ignoreSecondClick(event: MouseEvent) {
+  if (event.detail < 2 || !(event.target instanceof HTMLButtonElement)) return;
+  event.preventDefault();
+  event.stopPropagation();
+}
+
 const Ask = createContext<(request: Request) => void>(() => {});
 
 /** A viewer gets no button. Where an action needs more than a moderator, its view checks that. */
@@ -37,7 +44,11 @@ export function Action<Response>(request: Request<Response>) {
   const { project, region } = useRoute();
   if (!useRights().mayModerate) return null;
   return (
-    <button aria-label={`${request.verb} ${visible(request.subject)}`} onClick={() => ask({ project, region, ...request })}>
+    <button
+      aria-label={`${request.verb} ${visible(request.subject)}`}
+      onClickCapture={ignoreSecondClick}
+      onClick={() => ask({ project, region, ...request })}
+    >
       {request.verb}
     </button>
   );
@@ -70,6 +81,8 @@ function Dialog({ request, onClose, onDone }: { request: Request; onClose: () =>
   const dialog = useRef<HTMLDialogElement>(null);
   const [option, setOption] = useState(false);
   const [offersOption, setOffersOption] = useState(!request.optionAfter);
+  // `isPending` changes only with a later render, so a quick second submission would pass it.
+  const isSent = useRef(false);
   useEffect(() => dialog.current?.showModal(), []);
   const close = () => dialog.current?.close();
   const { mutate, isPending, isSuccess, data, error } = useMutation({
@@ -79,17 +92,22 @@ function Dialog({ request, onClose, onDone }: { request: Request; onClose: () =>
       close();
       onDone();
     },
-    onError: (error) => ConnectError.from(error).code === request.optionAfter && setOffersOption(true),
+    onError(error) {
+      isSent.current = false;
+      if (ConnectError.from(error).code === request.optionAfter) setOffersOption(true);
+    },
     onSettled: () => void queries.invalidateQueries(),
   });
   const failure = error && ConnectError.from(error);
   const submit = (event: SubmitEvent<HTMLFormElement>) => {
     event.preventDefault();
-    if (!isPending) mutate(new FormData(event.currentTarget));
+    if (isSent.current) return;
+    isSent.current = true;
+    mutate(new FormData(event.currentTarget));
   };
   const hasResult = isSuccess && !!request.show;
   return (
-    <dialog ref={dialog} aria-labelledby="question" aria-describedby="effect" onClose={onClose}>
+    <dialog ref={dialog} aria-labelledby="question" aria-describedby="effect" onClickCapture={ignoreSecondClick} onClose={onClose}>
       <h2 id="question">
         {request.verb} <Name>{request.subject}</Name>
         {!hasResult && '?'}

@@ -1,6 +1,7 @@
 // What the cluster does besides calls: takeovers, agents, ingresses, recordings and webhooks.
 
-import { useState, type ComponentType } from 'react';
+import { Code, ConnectError, type CallOptions } from '@connectrpc/connect';
+import type { ComponentType } from 'react';
 
 import { Empty, Legend } from '../parts/basics';
 import { duration } from '../parts/model';
@@ -9,7 +10,7 @@ import { admin, SLOW_INTERVAL_MS, usePoll, type proto } from './api';
 import { TakeoverTimeline } from './charts';
 import { Chip, Heading, Loaded, Name, ParticipantLink, RoomLink, State, Unreachable } from './elements';
 import { bytes, number, sentence, time, words } from './format';
-import { List, PAGE_SIZE, Pages, SearchPanel, Table } from './List';
+import { List, PAGE_SIZE, Pages, SearchPanel, Table, usePageTokens } from './List';
 import { Link, useRoute } from './route';
 
 const ERROR_LENGTH_MAX = 300;
@@ -67,7 +68,7 @@ function Takeovers() {
         {({ takeovers, unreachableNodes }) => (
           <>
             <Unreachable nodes={unreachableNodes} />
-            {takeovers.length ? <TakeoverList key={search} takeovers={takeovers} /> : <Empty>{empty}</Empty>}
+            {takeovers.length ? <TakeoverList search={search} takeovers={takeovers} /> : <Empty>{empty}</Empty>}
           </>
         )}
       </Loaded>
@@ -75,8 +76,9 @@ function Takeovers() {
   );
 }
 
-function TakeoverList({ takeovers }: { takeovers: proto.Takeover[] }) {
-  const [index, setIndex] = useState(0);
+function TakeoverList({ search, takeovers }: { search: string; takeovers: proto.Takeover[] }) {
+  // The response has all pages, so only the number of tokens counts.
+  const [{ length: index }, setTokens] = usePageTokens('takeovers', search);
   const between = (from: bigint | undefined, to: bigint | undefined) => (from && to ? duration(Number(to - from)) : '–');
   const moveOf = ({ from, to }: proto.Takeover) => (
     <>
@@ -106,7 +108,7 @@ function TakeoverList({ takeovers }: { takeovers: proto.Takeover[] }) {
           ['Decision to media', (one) => between(one.decidedAtMs, one.firstPacketAtMs), 'detail number'],
         ]}
       />
-      <Pages index={index} hasNext={(index + 1) * PAGE_SIZE < takeovers.length} go={setIndex} />
+      <Pages index={index} hasNext={(index + 1) * PAGE_SIZE < takeovers.length} go={(to) => setTokens(Array(to).fill(''))} />
     </>
   );
 }
@@ -193,6 +195,7 @@ function Recordings() {
     <List
       id="recordings"
       title="Recordings and streams"
+      hint="File, room or id"
       empty="No egress has run lately. A backend starts one with the Egress API."
       method={admin.listEgresses}
       field="egresses"
@@ -211,25 +214,66 @@ function Recordings() {
   );
 }
 
+/** Resends the refused events of all pages. */
+async function resendMatches(search: string, call: CallOptions) {
+  if (!search) return admin.resendWebhooks({ all: true }, call);
+  const numbers: bigint[] = [];
+  let token = '';
+  do {
+    const { events, nextPageToken } = await admin.listWebhooks({ page: { search, token } }, call);
+    numbers.push(...events.filter(({ refused }) => refused).map(({ number }) => number));
+    token = nextPageToken;
+  } while (token);
+  if (!numbers.length) throw new ConnectError('no refused event matches', Code.NotFound);
+  return admin.resendWebhooks({ numbers }, call);
+}
+
 function Webhooks() {
-  const resend = ({ refused, event, number }: proto.UndeliveredWebhook) =>
+  const resend = ({ refused, event, identity, number }: proto.UndeliveredWebhook) =>
     refused && (
-      <Action verb="Resend" subject={`${event}, number ${number}`} run={(call) => admin.resendWebhooks({ numbers: [number] }, call)}>
+      <Action
+        verb="Resend"
+        subject={`${event}${identity && ` of ${identity}`}, number ${number}`}
+        run={(call) => admin.resendWebhooks({ numbers: [number] }, call)}
+      >
         The leader posts the event to its receiver again, with the same id.
       </Action>
     );
+  const resendAll = (page: (proto.ListWebhooksResponse & { search: string }) | undefined) =>
+    (page?.nextPageToken || page?.events.some(({ refused }) => refused)) && (
+      <div className="tools">
+        <Action
+          verb={page.search ? 'Resend all matches' : 'Resend all'}
+          subject={page.search ? `of “${page.search}”` : 'refused events'}
+          run={(call) => resendMatches(page.search, call)}
+        >
+          The leader posts the refused events of all pages again, oldest first and with the same ids.
+        </Action>
+      </div>
+    );
+  const eventOf = ({ event, subject, id }: proto.UndeliveredWebhook) => (
+    <>
+      <Name>{event}</Name>
+      <small>
+        <Name>{[id, subject].filter(Boolean).join(' · ')}</Name>
+      </small>
+    </>
+  );
   // Some receivers have their secret in the path.
   const hostOf = ({ url }: proto.UndeliveredWebhook) => <Name>{url.split('/')[2] ?? ''}</Name>;
   return (
     <List
       id="webhooks"
       title="Undelivered events"
+      hint="Event, participant, room or id"
       empty="No event waits for its receiver, and none was refused."
       method={admin.listWebhooks}
       field="events"
       keyOf={({ number }) => number}
+      tools={resendAll}
       columns={[
-        ['Event', ({ event }) => <Name>{event}</Name>],
+        ['Event', eventOf],
+        ['Participant', participantOf],
         ['Room', roomOf, 'detail'],
         ['State', ({ refused, reason }) => statusOf({ status: refused ? 'refused' : 'queued', error: reason })],
         ['Receiver', hostOf, 'detail'],

@@ -5,7 +5,9 @@ import { useEffect, useRef, type ComponentType } from 'react';
 
 import { Confirmations } from './Action';
 import { ACTIVITIES, ActivityView } from './ActivityView';
-import { admin, consistency, isSilent, proto, setToken, SLOW_INTERVAL_MS, token, UNSCOPED, useClusterPoll, usePoll, useStatus } from './api';
+import { admin, consistency, isSilent, proto, setToken, SLOW_INTERVAL_MS, token, useAccess, useClusterPoll, useStatus } from './api';
+import { CallsView } from './CallsView';
+import { CallView } from './CallView';
 import { ClusterView } from './ClusterView';
 import { Heading, Summary } from './elements';
 import { sentence, words } from './format';
@@ -21,12 +23,16 @@ import { TrackView } from './TrackView';
 const SECTIONS: [string, Map<string, ComponentType>][] = [
   ['Cluster', new Map([['', ClusterView]])],
   ['Rooms', new Map(Object.entries({ rooms: RoomsView, room: RoomView, track: TrackView, participant: ParticipantView }))],
+  ['Calls', new Map(Object.entries({ calls: CallsView, call: CallView }))],
   ['Activity', new Map(ACTIVITIES.map(([view]) => [view, ActivityView]))],
   ['Projects', new Map(Object.entries({ projects: ProjectsView, project: ProjectView }))],
 ];
 
+/** The views that do not depend on the selected region. */
+const GLOBAL_VIEWS = ['calls', 'call', 'projects', 'project'];
+
 export function App() {
-  const { data, error } = usePoll(['access'], (call) => admin.getAccess({}, call), UNSCOPED);
+  const { data, error } = useAccess();
   if (error?.code === Code.Unauthenticated) return <TokenForm />;
   return (
     <Rights value={rightsOf(data)}>
@@ -40,9 +46,9 @@ function Frame({ access, accessError }: { access?: proto.GetAccessResponse; acce
   const status = useStatus('');
   const error = accessError ?? status.error;
   const others = useOtherConsoles();
-  const { view: named, project, region, room, identity, track } = useRoute();
+  const { view: named, project, region, room, identity, track, session } = useRoute();
   const view = named || (isOperator ? '' : 'rooms');
-  const page = JSON.stringify([named, project, region, room, identity, track]);
+  const page = JSON.stringify([named, project, region, room, identity, track, session]);
   const main = useRef<HTMLElement>(null);
   const shown = useRef(page);
   useEffect(() => {
@@ -82,7 +88,7 @@ function Frame({ access, accessError }: { access?: proto.GetAccessResponse; acce
           </Summary>
         )}
         {access && <ProjectBar key={project} view={view} />}
-        {access && view && <RegionBar names={access.regions} isFixed={view === 'projects' || view === 'project'} />}
+        {access && view && <RegionBar names={access.regions} isFixed={GLOBAL_VIEWS.includes(view)} />}
         {access && (
           <Confirmations key={page}>{View ? <View /> : <Heading title="This view does not exist" />}</Confirmations>
         )}

@@ -37,12 +37,12 @@ async function loadRegion(project: string, region: string, call: CallOptions) {
 
 type Report = Awaited<ReturnType<typeof loadRegion>>;
 
-function describeNode(id: bigint, region: string, report: Report | undefined) {
+function describeNode(id: bigint, region: string, report: Report | undefined, isLoading: boolean) {
   const record = report?.nodes.find((node) => node.id === id);
   const member = report?.group?.members.find(({ node }) => node === id);
   const isLost = record?.state === proto.NodeState.LOST;
-  const isDown = !report || isLost || !!record?.unreachable;
-  let state = report ? 'starting' : 'unknown';
+  const isDown = (!report && !isLoading) || isLost || !!record?.unreachable;
+  let state = report ? 'starting' : isLoading ? 'loading' : 'unknown';
   if (record) state = isDown && !isLost ? 'unreachable' : words(proto.NodeState[record.state]);
   let role = member && (member.voter ? 'voter' : 'learner');
   if (role === 'voter' && !isDown && report?.leader) role = report.leader === id ? 'leader' : 'follower';
@@ -54,9 +54,10 @@ function describeNode(id: bigint, region: string, report: Report | undefined) {
 
 function describeRegion(region: proto.Region, { data, error }: Polled<Report>) {
   const report = error ? undefined : data;
+  const isLoading = !data && !error && ![proto.RegionStatus.LOST, proto.RegionStatus.FAILED].includes(region.status);
   const members = report?.group?.members.map(({ node }) => node) ?? [];
   const ids = [...new Set([...region.nodes, ...members])].sort((one, other) => Number(one - other));
-  const nodes = ids.map((id) => describeNode(id, region.name, report));
+  const nodes = ids.map((id) => describeNode(id, region.name, report, isLoading));
   const described = (state: string, problems: string[]) => ({ region, report, nodes, state, problems });
   if (region.status === proto.RegionStatus.LOST) return described('lost', ['most other regions cannot reach it']);
   if (region.status === proto.RegionStatus.FAILED) {
@@ -121,6 +122,8 @@ function Health({ regions }: { regions: Region[] }) {
       return needsRegion ? `Region ${region.name}: ${text}.` : `${sentence(text)}.`;
     }),
   );
+  // A total that lacks a region would look like a failure.
+  const total = (text: string) => (regions.some(({ state }) => state === 'loading') ? '…' : text);
   const withCode = (text: string) => text.split('`').map((part, at) => (at % 2 ? <code key={at}>{part}</code> : part));
   return (
     <Summary id="health" tone={toneOf(health)} title={health}>
@@ -133,9 +136,9 @@ function Health({ regions }: { regions: Region[] }) {
         className="facts totals"
         of={{
           Regions: number(regions.length),
-          'Nodes up': `${nodes.filter(({ isDown, record }) => record && !isDown).length} of ${nodes.length}`,
-          Participants: number(sum(nodes.map(({ record }) => record?.participants ?? 0))),
-          [viewersLabel]: number(sum(nodes.map(({ viewers }) => viewers))),
+          'Nodes up': total(`${nodes.filter(({ isDown, record }) => record && !isDown).length} of ${nodes.length}`),
+          Participants: total(number(sum(nodes.map(({ record }) => record?.participants ?? 0)))),
+          [viewersLabel]: total(number(sum(nodes.map(({ viewers }) => viewers)))),
         }}
       />
     </Summary>

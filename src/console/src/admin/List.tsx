@@ -5,10 +5,10 @@ import { useEffect, useState, type ReactNode } from 'react';
 
 import { Empty } from '../parts/basics';
 import { consistency, usePoll, type proto, type Scope } from './api';
-import { Loaded, Unreachable } from './elements';
+import { Gaps, Loaded, Unreachable } from './elements';
 import { number } from './format';
 import { useRights } from './rights';
-import { useRoute } from './route';
+import { useEntryState, useRoute } from './route';
 
 export const PAGE_SIZE = 25;
 const TYPING_PAUSE_MS = 200;
@@ -18,7 +18,7 @@ export type Column<Row> = [title: string, cell: (row: Row) => ReactNode, classNa
 
 interface TableProps<Row> {
   columns: Column<Row>[];
-  keyOf: (row: Row) => string | bigint;
+  keyOf: (row: Row, index: number) => string | bigint | number;
 }
 
 export function Table<Row>({ rows, columns: all, keyOf }: TableProps<Row> & { rows: Row[] }) {
@@ -36,8 +36,8 @@ export function Table<Row>({ rows, columns: all, keyOf }: TableProps<Row> & { ro
         </tr>
       </thead>
       <tbody>
-        {rows.map((row) => (
-          <tr key={keyOf(row)}>
+        {rows.map((row, index) => (
+          <tr key={keyOf(row, index)}>
             {columns.map(([title, cell, className]) => (
               <td key={title} className={className}>
                 {cell(row)}
@@ -82,6 +82,13 @@ export function SearchPanel(props: { id: string; title: string; hint?: string; c
   );
 }
 
+/** The tokens of a list's pages after the first, up to the current one. They hold only for one `filter`. */
+export function usePageTokens(id: string, filter: string) {
+  const [stored, store] = useEntryState(`pages of ${id}`);
+  const [former, ...tokens]: string[] = JSON.parse(stored ?? '[]');
+  return [former === filter ? tokens : [], (next: string[]) => store(JSON.stringify([filter, ...next]))] as const;
+}
+
 /** The buttons use `aria-disabled`, because a disabled button would lose the keyboard's focus. */
 export function Pages(props: { index: number; total?: number; hasNext: boolean; go: (index: number) => void }) {
   const { index, total, hasNext, go } = props;
@@ -106,9 +113,10 @@ interface PageResponse {
   nextPageToken: string;
   total?: number;
   unreachableNodes?: bigint[];
+  gaps?: proto.Gap[];
 }
 
-interface PageRequest {
+export interface PageRequest {
   room: string;
   page: { size: number; token: string; search: string };
   consistency: proto.Consistency;
@@ -116,55 +124,68 @@ interface PageRequest {
 
 type EntryOf<List> = List extends (infer Entry)[] ? Entry : never;
 
-interface ListProps<Response, Field extends keyof Response> extends TableProps<EntryOf<Response[Field]>> {
+interface Source<Response> {
   id: string;
+  /** A call of the admin service. It gets the room in the URL. */
+  method: (request: PageRequest, call: CallOptions) => Promise<Response>;
+  /** The further arguments that `method` adds. */
+  filter?: string[];
+  size?: number;
+  intervalMs?: number;
+  scope?: Scope;
+}
+
+/** Polls the current page of a list, and returns it with the buttons that turn it. */
+export function usePage<Response extends PageResponse>({ id, method, filter = [], size = PAGE_SIZE, intervalMs, scope }: Source<Response>) {
+  const { parameters, room } = useRoute();
+  const search = parameters[id]?.trim() ?? '';
+  const query = JSON.stringify([room, search, ...filter]);
+  const [tokens, setTokens] = usePageTokens(id, query);
+  const token = tokens.at(-1) ?? '';
+  const polled = usePoll(
+    ['list', id, query, token],
+    async (call) => ({ ...(await method({ room, consistency, page: { size, token, search } }, call)), token, search, query }),
+    { ...scope, intervalMs },
+  );
+  const page = polled.data;
+  const next = page?.token === token && page.query === query ? page.nextPageToken : '';
+  const pages = <Pages index={tokens.length} total={page?.total} hasNext={!!next} go={(index) => setTokens([...tokens, next].slice(0, index))} />;
+  return { polled, pages };
+}
+
+/** Says why a page has no entries. `empty` says what makes entries appear. */
+export const EmptyPage = ({ of: { token, search }, empty }: { of: { token: string; search: string }; empty: string }) => (
+  <Empty>{token ? 'This page has become empty.' : search ? 'Nothing matches.' : empty}</Empty>
+);
+
+interface ListProps<Response, Field extends keyof Response> extends Source<Response>, TableProps<EntryOf<Response[Field]>> {
   title: string;
   /** Says what the search finds. */
   hint?: string;
   /** Says what makes entries appear. */
   empty: string;
-  /** A call of the admin service. It gets the room in the URL. */
-  method: (request: PageRequest, call: CallOptions) => Promise<Response>;
   /** The response's field with the entries. */
   field: Field;
-  intervalMs?: number;
-  scope?: Scope;
+  /** Further filters and actions, above the entries. */
+  tools?: (page: (Response & { search: string }) | undefined) => ReactNode;
 }
 
 export function List<Response extends PageResponse, Field extends keyof Response>(props: ListProps<Response, Field>) {
-  const { id, empty, method, field, intervalMs, scope } = props;
-  const rowsOf = (page: Response) => page[field] as EntryOf<Response[Field]>[];
-  const { parameters, room } = useRoute();
-  const search = parameters[id]?.trim() ?? '';
-  // The tokens of the pages after the first, up to the current one.
-  const [path, setPath] = useState({ search, tokens: [] as string[] });
-  if (path.search !== search) setPath({ search, tokens: [] });
-  const token = path.tokens.at(-1) ?? '';
-  const polled = usePoll(
-    ['list', id, room, search, token],
-    async (call) => ({ ...(await method({ room, consistency, page: { size: PAGE_SIZE, token, search } }, call)), token, search }),
-    { ...scope, intervalMs },
-  );
+  const rowsOf = (page: Response) => page[props.field] as EntryOf<Response[Field]>[];
+  const { polled, pages } = usePage(props);
   return (
     <SearchPanel {...props}>
+      {props.tools?.(polled.data)}
       <Loaded from={polled}>
         {(page) => (
           <>
             <Unreachable nodes={page.unreachableNodes} />
-            {rowsOf(page).length ? (
-              <Table {...props} rows={rowsOf(page)} />
-            ) : (
-              <Empty>{page.token ? 'This page has become empty.' : page.search ? 'Nothing matches.' : empty}</Empty>
-            )}
-            <Pages
-              index={path.tokens.length}
-              total={page.total}
-              hasNext={page.token === token && page.search === search && page.nextPageToken !== ''}
-              go={(index) => setPath({ search, tokens: [...path.tokens, page.nextPageToken].slice(0, index) })}
-            />
+            <Gaps of={page.gaps} />
+            {rowsOf(page).length ? <Table {...props} rows={rowsOf(page)} /> : <EmptyPage of={page} empty={props.empty} />}
           </>
         )}
       </Loaded>
+      {pages}
     </SearchPanel>
   );
 }

@@ -1,13 +1,18 @@
-// One participant: the diagnosis of its hops, their charts, its tracks and its sessions.
+// One participant: the diagnosis of its hops, their charts, its tracks, its connections and its calls.
+
+import { Code } from '@connectrpc/connect';
 
 import { Panel } from '../parts/basics';
 import { Action } from './Action';
-import { admin, consistency, proto, SLOW_INTERVAL_MS, usePoll } from './api';
+import { admin, consistency, proto, SLOW_INTERVAL_MS, useAnyRegion, usePoll } from './api';
+import { LatestCalls } from './CallsView';
 import { HopCharts } from './charts';
-import { Chip, Facts, Heading, Loaded, Metadata, Name, State, Summary, toneOf, visible } from './elements';
+import { Chip, Facts, gradeOf, Heading, Loaded, Metadata, Name, State, Summary, toneOf, visible, Whereabouts } from './elements';
+import { Erase } from './Erase';
 import { measured, sentence, time, words } from './format';
+import { nameOf } from './hops';
 import { Table, type Column } from './List';
-import { useRoute } from './route';
+import { InRegion, Link, useRoute } from './route';
 import { RoomPath, sourceOf, trackColumns } from './TrackView';
 
 /** The values of `livekit.ParticipantInfo.Kind`. */
@@ -46,38 +51,55 @@ export function ParticipantView() {
   const { room, identity } = useRoute();
   const options = { intervalMs: SLOW_INTERVAL_MS };
   const request = { room, identity };
-  const record = usePoll(['participant', room, identity], (call) => admin.getParticipant({ ...request, consistency }, call), options);
+  const record = useAnyRegion(['participant', room, identity], (call) => admin.getParticipant({ ...request, consistency }, call), options);
   const stats = usePoll(['stats', room, identity], (call) => admin.getParticipantStats(request, call), options);
+  const { found, absence, region } = record.data ?? {};
+  const session = stats.data?.sessionId;
   return (
-    <>
+    <InRegion value={region}>
       <Heading title={identity} above={<RoomPath />}>
-        {record.data?.participant && <Remove room={room} of={record.data.participant} />}
+        <div className="buttons">
+          {session && (
+            <Link to="call" query={{ session }}>
+              Timeline
+            </Link>
+          )}
+          {found?.participant && <Remove room={room} of={found.participant} />}
+          {absence && (
+            <Action verb="Revoke tokens" subject={`of ${identity}`} run={(call) => admin.removeParticipant({ ...request, revokeTokens: true }, call)}>
+              Its current tokens no longer admit it to room <Name>{room}</Name>. If it has joined again, it is disconnected.
+            </Action>
+          )}
+          {absence && session && <Erase identity={identity} />}
+        </div>
       </Heading>
-      {record.data?.participant?.home === 0n ? (
+      <Whereabouts of={record.data} />
+      {absence && !record.data?.silent.length && (
+        <p id="absent" className="soft">
+          {stats.data ? 'This participant has left the room.' : 'This participant is not in the room.'}
+        </p>
+      )}
+      {found?.participant?.home === 0n ? (
         <p className="soft">This participant is forwarded from another room, which has its hops.</p>
       ) : (
-        (stats.data || !record.error) && <Loaded from={stats}>{(stats) => <Hops {...stats} />}</Loaded>
+        (stats.data || found || (absence && stats.error?.code !== Code.NotFound)) && <Loaded from={stats}>{(stats) => <Hops {...stats} />}</Loaded>
       )}
       <Loaded from={record}>
-        {({ participant, tracks, viewer }) => (
+        {() => (
           <>
-            {participant && <Details of={participant} isViewer={viewer} />}
-            {tracks.length > 0 && (
+            {found?.participant && <Details of={found.participant} isViewer={found.viewer} />}
+            {!!found?.tracks.length && (
               <Panel id="tracks" title="Published tracks">
-                <Table rows={tracks} keyOf={({ sid }) => sid} columns={trackColumns(room)} />
+                <Table rows={found.tracks} keyOf={({ sid }) => sid} columns={trackColumns(room)} />
               </Panel>
             )}
           </>
         )}
       </Loaded>
       {stats.data && <Sessions {...stats.data} />}
-    </>
+      <LatestCalls title="Its calls" identity={identity} />
+    </InRegion>
   );
-}
-
-function nameOf({ kind, identity, fromNode, toNode }: proto.HopStats): string {
-  const end = (node: bigint | undefined) => (node === undefined ? identity : `node ${node}`);
-  return `${words(proto.HopKind[kind])} from ${end(fromNode)} to ${end(toNode)}`;
 }
 
 function stateOf({ current, total }: proto.HopStats): string {
@@ -100,10 +122,10 @@ const FIGURES: Column<Measured>[] = [
 function Hops({ diagnosis, problems, hops }: proto.GetParticipantStatsResponse) {
   const { identity, parameters, set } = useRoute();
   // Two sessions on one node have hops with the same name.
-  const names = hops.map(nameOf);
+  const names = hops.map((hop) => nameOf(hop, hop.identity));
   const rows = hops.map((hop, index) => {
     const repeats = names.slice(0, index).filter((name) => name === names[index]).length;
-    return { ...hop, name: nameOf(hop) + (repeats ? ` (${repeats + 1})` : '') };
+    return { ...hop, name: `${names[index]}${repeats ? ` (${repeats + 1})` : ''}` };
   });
   const selected =
     rows.find(({ name }) => name === parameters.hop) ??
@@ -118,7 +140,7 @@ function Hops({ diagnosis, problems, hops }: proto.GetParticipantStatsResponse) 
   );
   return (
     <>
-      <Summary id="diagnosis" tone={toneOf(/^\w*/.exec(diagnosis)?.[0] ?? '')} title={diagnosis}>
+      <Summary id="diagnosis" tone={toneOf(gradeOf(diagnosis))} title={diagnosis}>
         {problems.slice(1, 5).map(({ text, current }, index) => (
           <p key={index}>{`${current ? 'Also' : 'Earlier'}: ${visible(text)}`}</p>
         ))}
@@ -182,7 +204,7 @@ function Sessions({ sessions }: proto.GetParticipantStatsResponse) {
   const endOf = ({ endedAtMs, reason }: proto.SessionStats) =>
     !!endedAtMs && `${time(endedAtMs)}, ${reason ? words(proto.LeaveReason[reason]) : 'moved or lost'}`;
   return (
-    <Panel id="sessions" title="Sessions" note="Each join and each takeover begins one">
+    <Panel id="sessions" title="Connections" note="Each join and each takeover begins one">
       <Table
         rows={sessions}
         keyOf={({ node, sid, beganAtMs }) => `${node} ${sid} ${beganAtMs}`}

@@ -8,15 +8,15 @@ import { Name, State } from './elements';
 import { ProjectList } from './ProjectList';
 import { Link, useRoute } from './route';
 
-/** Another project does not have the room that these views show. */
-const ROOM_VIEWS = ['room', 'track', 'participant'];
+/** Another project does not have the room or the call that these views show, so each leads to its list. */
+const LISTS = new Map(Object.entries({ room: 'rooms', track: 'rooms', participant: 'rooms', call: 'calls' }));
 
 /** It is hidden while the caller reaches only one project, unless the URL names another one. */
 export function ProjectBar({ view }: { view: string }) {
   const { project } = useRoute();
   const [first, second] = useFirstProjects();
   if (!first || (!second && ['', first.id, first.name].includes(project))) return null;
-  return <Selector view={ROOM_VIEWS.includes(view) ? 'rooms' : view} />;
+  return <Selector view={LISTS.get(view) ?? view} />;
 }
 
 function Selector({ view }: { view: string }) {

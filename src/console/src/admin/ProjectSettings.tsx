@@ -1,4 +1,4 @@
-// A project's usage, limits and settings, and the dialogs that change them.
+// A project's current use, limits and settings, and the dialogs that change them.
 
 import type { CallOptions } from '@connectrpc/connect';
 
@@ -38,7 +38,7 @@ export function Limits({ of }: { of: proto.Project }) {
   const { isOperator } = useRights();
   const allowed = (value: boolean) => (value ? 'allowed' : 'refused');
   return (
-    <Panel id="limits" title="Usage and limits" note="In the region of this node">
+    <Panel id="limits" title="Current use and limits" note="In the region of this node">
       <Facts
         of={{
           ...Object.fromEntries(USAGE.map(([title, cell]) => [title, cell(of)])),

@@ -12,6 +12,7 @@ import { Keys, ProjectWebhooks, Tokens } from './ProjectRecords';
 import { isDefault, Limits, Settings, USAGE } from './ProjectSettings';
 import { useRights } from './rights';
 import { hashOf, Link } from './route';
+import { Usage } from './Usage';
 
 const COLUMNS: Column<proto.Project>[] = [
   [
@@ -59,6 +60,7 @@ export function ProjectView() {
       <Loaded from={polled}>
         {(project) => (
           <>
+            <Usage of={project} />
             <Limits of={project} />
             <Settings of={project} />
             {isAdmin && (

@@ -1,12 +1,13 @@
 // The list of rooms, and one room with its participants, tracks and viewers.
 
 import { Action } from './Action';
-import { admin, consistency, proto, SLOW_INTERVAL_MS, useAudience, usePoll, useRegions } from './api';
-import { Chip, Facts, Heading, Loaded, Metadata, Name, ParticipantLink, RoomLink, State } from './elements';
+import { admin, consistency, proto, SLOW_INTERVAL_MS, useAnyRegion, useAudience, useOtherRegions, usePoll } from './api';
+import { LatestCalls } from './CallsView';
+import { Chip, Facts, Heading, Loaded, Metadata, Name, ParticipantLink, RoomLink, State, Whereabouts } from './elements';
 import { counted, number, time, viewersOf, words } from './format';
 import { List, type Column } from './List';
 import { kindOf, Remove } from './ParticipantView';
-import { Link, useRoute } from './route';
+import { InRegion, Link, useRoute } from './route';
 import { trackColumns } from './TrackView';
 
 const CHIPS_MAX = 4;
@@ -15,9 +16,8 @@ const countViewers = (nodes: proto.AudienceNode[] | undefined) => (nodes ? numbe
 
 export function RoomsView() {
   const audience = useAudience('');
-  const { region, parameters } = useRoute();
-  const search = parameters.rooms?.trim();
-  const others = useRegions().data?.filter(({ name, own }) => (region ? name !== region : !own));
+  const search = useRoute().parameters.rooms?.trim();
+  const others = useOtherRegions();
   return (
     <>
       <Heading title="Rooms" />
@@ -38,7 +38,8 @@ export function RoomsView() {
           ['Created', ({ createdAtMs }) => time(createdAtMs), 'detail number'],
         ]}
       />
-      {search && others?.map(({ name }) => <OtherMatches key={name} region={name} search={search} />)}
+      {search && others.map((name) => <OtherMatches key={name} region={name} search={search} />)}
+      {search && <LatestCalls title="Matching calls" search={search} />}
     </>
   );
 }
@@ -68,18 +69,27 @@ function nodesOf({ homes, audienceNodes }: proto.Room) {
 
 export function RoomView() {
   const { room } = useRoute();
-  const polled = usePoll(['room', room], (call) => admin.getRoom({ room, consistency }, call));
+  const polled = useAnyRegion(['room', room], (call) => admin.getRoom({ room, consistency }, call));
+  const open = polled.data?.found?.room;
+  const absence = polled.data?.absence;
   return (
-    <>
+    <InRegion value={polled.data?.region}>
       <Heading title={room} above={<Link to="rooms">Rooms</Link>}>
-        {polled.data && (
-          <Action verb="Close room" subject={room} run={(call) => admin.closeRoom({ room }, call)}>
-            All its participants and viewers are disconnected, and its recordings end.
-          </Action>
+        {open && (
+          <div className="buttons">
+            <Link to="call" query={{ session: open.sid }}>
+              Timeline
+            </Link>
+            <Action verb="Close room" subject={room} run={(call) => admin.closeRoom({ room }, call)}>
+              All its participants and viewers are disconnected, and its recordings end.
+            </Action>
+          </div>
         )}
       </Heading>
-      <Loaded from={polled}>{({ room }) => room && <RoomPanels of={room} />}</Loaded>
-    </>
+      <Whereabouts of={polled.data} />
+      <Loaded from={{ data: open, error: polled.error ?? absence }}>{(open) => <RoomPanels of={open} />}</Loaded>
+      {absence && <LatestCalls title="Its calls" room={room} />}
+    </InRegion>
   );
 }
 

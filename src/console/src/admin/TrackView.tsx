@@ -4,10 +4,11 @@ import { Code, ConnectError, type CallOptions } from '@connectrpc/connect';
 
 import { Panel } from '../parts/basics';
 import { Action } from './Action';
-import { admin, atNode, consistency, proto, useAudience, usePoll } from './api';
+import { admin, atNode, consistency, proto, RARE_INTERVAL_MS, useAudience, usePoll } from './api';
 import { Chip, Facts, Heading, Loaded, Name, ParticipantLink, RoomLink, State } from './elements';
 import { counted, number, sum, words } from './format';
 import type { Column } from './List';
+import { useRights } from './rights';
 import { Link, useRoute } from './route';
 
 const COUNTERS_TIMEOUT_MS = 2000;
@@ -36,10 +37,16 @@ export const trackColumns = (room: string): Column<proto.Track>[] => [
 ];
 
 function Mute({ room, track }: { room: string; track: proto.Track }) {
+  const { mayModerate } = useRights();
+  const identity = track.publisher;
   // A forwarded track changes only in its own room.
-  if (!track.home) return null;
-  const request = { room, identity: track.publisher, track: track.sid, unmute: track.muted };
-  const subject = `the ${sourceOf(track)} of ${track.publisher}`;
+  const mayChange = mayModerate && track.home > 0;
+  const load = (call: CallOptions) => admin.getParticipant({ room, identity, consistency }, call);
+  const publisher = usePoll(['publisher', room, identity], load, { enabled: mayChange && track.muted, intervalMs: RARE_INTERVAL_MS }).data;
+  if (!mayChange) return null;
+  if (track.muted && !publisher?.mayUnmute) return publisher && <small className="detail">Only its publisher can unmute it</small>;
+  const request = { room, identity, track: track.sid, unmute: track.muted };
+  const subject = `the ${sourceOf(track)} of ${identity}`;
   return (
     <Action verb={track.muted ? 'Unmute' : 'Mute'} subject={subject} run={(call) => admin.muteTrack(request, call)}>
       {track.muted ? 'Subscribers receive the track again.' : 'No subscriber receives the track until it is unmuted.'}

@@ -16,7 +16,10 @@ export const consistency = Consistency.STALE;
 const POLL_INTERVAL_MS = 2000;
 /** For calls that ask every node. It equals the interval of the nodes' samples. */
 export const SLOW_INTERVAL_MS = 5000;
+/** For what seldom changes, such as a call that has ended. */
+export const RARE_INTERVAL_MS = 30_000;
 const READ_TIMEOUT_MS = 8000;
+const OTHER_REGION_TIMEOUT_MS = 3000;
 const RETRY_DELAY_MS = 1000;
 const TOKEN_KEY = 'flotilla-admin-token';
 
@@ -69,7 +72,7 @@ export interface Scope {
   region?: string;
 }
 
-/** For calls that no node forwards, such as those that manage a project. */
+/** For calls that no node forwards, such as those that manage a project or read the history. */
 export const OWN_NODE = { region: '' };
 /** For calls that must also work while the URL names a missing project. */
 export const UNSCOPED = { project: '', region: '' };
@@ -148,6 +151,8 @@ export async function loadStatus(call: CallOptions) {
 export const useClusterPoll = <T>(key: string[], load: Load<T>, options: PollOptions = {}) =>
   usePoll(key, load, { ...UNSCOPED, ...options, enabled: useRights().isOperator });
 
+export const useAccess = () => usePoll(['access'], (call) => admin.getAccess({}, call), UNSCOPED);
+
 export const useStatus = (region: string) => useClusterPoll(['status'], loadStatus, { region });
 
 /** The regions that were not removed, starting with that of the page's own node. */
@@ -157,6 +162,46 @@ export function useRegions() {
     return regions.filter(({ status }) => status !== RegionStatus.REMOVED);
   };
   return useClusterPoll(['regions'], load);
+}
+
+/** The names of the regions besides the selected one. Unlike `useRegions`, it works for every role. */
+export function useOtherRegions() {
+  const { region } = useRoute();
+  const names = useAccess().data?.regions ?? [];
+  return names.filter((name) => name !== (region || names[0]));
+}
+
+/** A response, and where it is from. */
+export interface Located<T> {
+  found?: T;
+  /** Absent for the selected region. */
+  region?: string;
+  /** Why the selected region has no response. */
+  absence?: ConnectError;
+  /** The regions that might have one, but did not answer. */
+  silent: string[];
+}
+
+/** Like `usePoll`, for a call about a room. It asks the other regions too, because only some store each room. */
+export function useAnyRegion<T>(key: string[], load: Load<T>, options?: PollOptions) {
+  const { project } = useRoute();
+  const others = useOtherRegions();
+  const locate = async (call: CallOptions): Promise<Located<T>> => {
+    try {
+      return { found: await load(call), silent: [] };
+    } catch (thrown) {
+      const absence = ConnectError.from(thrown);
+      if (absence.code !== Code.NotFound) throw absence;
+      const silent: string[] = [];
+      const ask = (region: string) =>
+        load({ ...call, ...within({ project, region }), timeoutMs: OTHER_REGION_TIMEOUT_MS }).then(
+          (found) => ({ found, region, silent: [] }),
+          (error: ConnectError) => void (error.code !== Code.NotFound && silent.push(region)),
+        );
+      return (await Promise.all(others.map(ask))).find(Boolean) ?? { absence, silent: silent.sort() };
+    }
+  };
+  return usePoll(key, locate, options);
 }
 
 export const useProject = () => usePoll(['project'], (call) => admin.getProject({}, call), { ...OWN_NODE, intervalMs: SLOW_INTERVAL_MS });

@@ -5,13 +5,11 @@ import { CartesianGrid, Line, LineChart, ReferenceArea, Scatter, ScatterChart, T
 
 import type { proto } from './api';
 import { counted, number, time } from './format';
+import { badPeriods, isContinued } from './hops';
 
-const AXIS = { stroke: 'var(--line)', tick: { fill: 'var(--soft)' }, tickLine: false };
+export const AXIS = { stroke: 'var(--line)', tick: { fill: 'var(--soft)' }, tickLine: false };
 const TIME_AXIS = { ...AXIS, dataKey: 'at', type: 'number', tickFormatter: time, minTickGap: 30 } as const;
-const TOOLTIP = { isAnimationActive: false, contentStyle: { background: 'var(--card)', borderColor: 'var(--line)' } };
-
-/** A longer time between two intervals interrupts a line. */
-const GAP_MS = 1000;
+export const TOOLTIP = { isAnimationActive: false, contentStyle: { background: 'var(--card)', borderColor: 'var(--line)' } };
 
 /** Each axis reaches at least `top`, so that a harmless value looks small. */
 const SERIES: { name: string; unit: string; top: number; of: (interval: proto.Interval) => number | undefined }[] = [
@@ -21,25 +19,13 @@ const SERIES: { name: string; unit: string; top: number; of: (interval: proto.In
   { name: 'Jitter', unit: 'ms', top: 40, of: ({ jitterMs }) => jitterMs },
 ];
 
-/** Joins neighbouring bad intervals. */
-function badPeriods(history: proto.Interval[]) {
-  const periods: { x1: number; x2: number }[] = [];
-  for (const { startMs, endMs } of history.filter(({ badMs }) => badMs > 0)) {
-    const last = periods.at(-1);
-    if (last && Number(startMs) - last.x2 < GAP_MS) last.x2 = Number(endMs);
-    else periods.push({ x1: Number(startMs), x2: Number(endMs) });
-  }
-  return periods;
-}
-
 export const HopCharts = memo(({ history }: { history: proto.Interval[] }) => {
   return (
     <div className="charts">
       {SERIES.map(({ name, unit, top, of }) => {
         const points = history.flatMap((interval, index) => {
           const point = (at: bigint) => ({ at: Number(at), value: of(interval) ?? null });
-          const isContinued = Number(history[index + 1]?.startMs) - Number(interval.endMs) < GAP_MS;
-          const gap = isContinued ? [] : [{ at: Number(interval.endMs), value: null }];
+          const gap = isContinued(interval, history[index + 1]) ? [] : [{ at: Number(interval.endMs), value: null }];
           return [point(interval.startMs), point(interval.endMs), ...gap];
         });
         const isSmall = points.every(({ value }) => (value ?? 0) <= top);
@@ -53,8 +39,8 @@ export const HopCharts = memo(({ history }: { history: proto.Interval[] }) => {
               <CartesianGrid stroke="var(--line)" vertical={false} />
               <XAxis {...TIME_AXIS} domain={['dataMin', 'dataMax']} />
               <YAxis {...AXIS} width={44} tickCount={3} tickFormatter={number} domain={[0, isSmall ? top : 'auto']} />
-              {badPeriods(history).map((period) => (
-                <ReferenceArea key={period.x1} {...period} fill="var(--freeze)" fillOpacity={0.14} />
+              {badPeriods(history).map(({ from, to }) => (
+                <ReferenceArea key={from} x1={from} x2={to} fill="var(--freeze)" fillOpacity={0.14} />
               ))}
               <Tooltip {...TOOLTIP} labelFormatter={(at) => time(Number(at))} separator=": " />
               <Line dataKey="value" name={name} unit={` ${unit}`} stroke="var(--node-1)" strokeWidth={2} dot={false} isAnimationActive={false} />

@@ -3,9 +3,9 @@
 import { useEffect, type ReactNode } from 'react';
 
 import { NodeChip } from '../parts/basics';
-import { explain, type Polled } from './api';
-import { sentence } from './format';
-import { Link } from './route';
+import { explain, type Located, type Polled, type proto } from './api';
+import { sentence, time } from './format';
+import { Link, useRoute } from './route';
 
 const NAME_LENGTH_MAX = 120;
 /** Control characters, and those that reorder or hide text. */
@@ -43,11 +43,14 @@ export type Tone = 'good' | 'warning' | 'bad' | 'neutral';
 
 const STATES: [Tone, RegExp][] = [
   ['good', /^(healthy|serving|active|running|publishing|available|good|live)$/],
-  ['warning', /^(degraded|draining|drained|pending|offered|detached|buffering|starting|ending|queued|full|suspended|limit reached)$/],
+  ['warning', /^(degraded|draining|drained|pending|offered|detached|buffering|starting|ending|queued|full|suspended|limit reached|unknown)$/],
   ['bad', /^(no quorum|unreachable|lost|failed|error|aborted|refused|bad.*)$/],
 ];
 
 export const toneOf = (state: string): Tone => STATES.find(([, states]) => states.test(state))?.[0] ?? 'neutral';
+
+/** The first words of a diagnosis, such as `bad` or `no media`. */
+export const gradeOf = (diagnosis: string) => /^(not? )?\w*/.exec(diagnosis)?.[0] ?? '';
 
 export const State = ({ children }: { children: string }) => (
   <span className={`state ${toneOf(children)}`}>{children}</span>
@@ -95,6 +98,38 @@ export function Loaded<T>({ from: { data, error }, children }: { from: Polled<T>
 
 export const Unreachable = ({ nodes }: { nodes: bigint[] | undefined }) =>
   !!nodes?.length && <p className="notice">This list may be incomplete. No answer from node {nodes.join(', ')}.</p>;
+
+export const describeGap = ({ startMs, endMs, reason }: proto.Gap) => `${time(startMs) || 'The beginning'} to ${time(endMs) || 'now'}: ${visible(reason)}`;
+
+/** Names each period for which the history lacks rows. */
+export const Gaps = ({ of = [] }: { of?: proto.Gap[] }) =>
+  of.length > 0 && (
+    <div className="notice gaps">
+      The history is incomplete.
+      <ul className="scroll">
+        {[...new Set(of.map(describeGap))].map((text) => (
+          <li key={text}>{text}</li>
+        ))}
+      </ul>
+    </div>
+  );
+
+/** Says that a view's room is in another region, or that it may be. */
+export function Whereabouts({ of }: { of?: Located<unknown> }) {
+  const { view, parameters } = useRoute();
+  if (of?.silent.length) return <p className="notice">It may be in region {of.silent.join(' or ')}, which does not respond.</p>;
+  return (
+    of?.region && (
+      <p id="elsewhere" className="soft">
+        This is from{' '}
+        <Link to={view} query={{ ...parameters, region: of.region }}>
+          region {of.region}
+        </Link>
+        , which stores the room.
+      </p>
+    )
+  );
+}
 
 /** Labelled values. Empty ones are left out. */
 export function Facts({ of, className = 'facts' }: { of: Record<string, ReactNode>; className?: string }) {

@@ -1,6 +1,6 @@
-// The inputs and results of an action's dialog.
+// The inputs of dialogs and filters, and the results of an action.
 
-import type { InputHTMLAttributes } from 'react';
+import { useEffect, useRef, type InputHTMLAttributes } from 'react';
 
 export const Field = ({ label, ...input }: { label: string } & InputHTMLAttributes<HTMLInputElement>) => (
   <label className="field">
@@ -10,6 +10,23 @@ export const Field = ({ label, ...input }: { label: string } & InputHTMLAttribut
 );
 
 export const NameField = () => <Field label="Name" name="name" placeholder="Letters, digits and ._-@" maxLength={64} required />;
+
+/** A day or a time that filters a view. `change` gets only whole and valid values, or an empty one. */
+export function TimeField(props: { label: string; type: 'date' | 'datetime-local'; value: string; change: (value: string) => void }) {
+  const { label, type, value, change } = props;
+  const input = useRef<HTMLInputElement>(null);
+  // React does not control the value, because a year passes through 0002 and 0020 while it is typed.
+  useEffect(() => {
+    if (input.current && input.current !== document.activeElement) input.current.value = value;
+  }, [value]);
+  const [min, max] = ['2000-01-01', '2999-12-31'].map((day) => (type === 'date' ? day : `${day}T00:00`));
+  return (
+    <label>
+      {label}
+      <input ref={input} type={type} min={min} max={max} onChange={({ target }) => target.validity.valid && change(target.value)} />
+    </label>
+  );
+}
 
 export const Checkbox = ({ label, name, value }: { label: string; name: string; value: boolean }) => (
   <label>

@@ -23,9 +23,17 @@ export function time(ms: number | bigint | undefined): string {
   return day + at.toLocaleTimeString('en-GB');
 }
 
-export function bytes(value: bigint): string {
-  const power = Math.min(3, Math.floor((String(value).length - 1) / 3));
-  return `${(Number(value) / 1000 ** power).toFixed(power ? 1 : 0)} ${['B', 'kB', 'MB', 'GB'][power]}`;
+/** Formats a length of time in its two largest units, up to hours. */
+export function lengthOf(seconds: number | bigint): string {
+  const whole = Math.max(0, Math.round(Number(seconds)));
+  const [hours, minutes] = [Math.floor(whole / 3600), Math.floor(whole / 60) % 60];
+  if (hours) return `${number(hours)}\u00a0h ${minutes}\u00a0min`;
+  return `${minutes ? `${minutes}\u00a0min ` : ''}${whole % 60}\u00a0s`;
+}
+
+export function bytes(value: bigint | number): string {
+  const power = Math.min(4, Math.floor((Number(value).toFixed().length - 1) / 3));
+  return `${(Number(value) / 1000 ** power).toFixed(power ? 1 : 0)} ${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
 }
 
 /** Formats a measurement that may be absent. */

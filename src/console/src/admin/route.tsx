@@ -1,13 +1,26 @@
 // The console's URLs, such as `#/participant?room=R&identity=I`. Names are in the query, where any text is safe.
 
-import { useSyncExternalStore, type AnchorHTMLAttributes } from 'react';
+import { createContext, use, useSyncExternalStore, type AnchorHTMLAttributes } from 'react';
 
 type Parameters = Record<string, string>;
 
+/** `popstate` also announces a change of an entry's state. */
+const EVENTS = ['hashchange', 'popstate'];
+
 function subscribe(notify: () => void) {
-  addEventListener('hashchange', notify);
-  return () => removeEventListener('hashchange', notify);
+  for (const event of EVENTS) addEventListener(event, notify);
+  return () => {
+    for (const event of EVENTS) removeEventListener(event, notify);
+  };
 }
+
+function changeEntry(state: Parameters | null, hash: string) {
+  history.replaceState(state, '', hash);
+  dispatchEvent(new PopStateEvent('popstate', { state }));
+}
+
+/** Replaces the URL's region for the calls, links and actions below it. */
+export const InRegion = createContext<string | undefined>(undefined);
 
 export function hashOf(view: string, parameters: Parameters): string {
   const query = String(new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)));
@@ -17,10 +30,17 @@ export function hashOf(view: string, parameters: Parameters): string {
 export function useRoute() {
   const [, view = '', query] = /^#\/([^?]*)\??(.*)/.exec(useSyncExternalStore(subscribe, () => location.hash)) ?? [];
   const parameters: Parameters = Object.fromEntries(new URLSearchParams(query));
-  const { project = '', region = '', room = '', identity = '', track = '' } = parameters;
+  const { project = '', room = '', identity = '', track = '', session = '' } = parameters;
+  const region = use(InRegion) ?? parameters.region ?? '';
   /** Changes one parameter, without a new entry in the browser's history. */
-  const set = (name: string, value: string) => location.replace(hashOf(view, { ...parameters, [name]: value }));
-  return { view, parameters, project, region, room, identity, track, set };
+  const set = (name: string, value: string) => changeEntry(history.state, hashOf(view, { ...parameters, [name]: value }));
+  return { view, parameters, project, region, room, identity, track, session, set };
+}
+
+/** A text that belongs to the current entry of the browser's history. Back and a reload keep it, and a link to another URL does not. */
+export function useEntryState(name: string) {
+  const value: string | undefined = useSyncExternalStore(subscribe, () => history.state?.[name]);
+  return [value, (next: string) => changeEntry({ ...history.state, [name]: next }, location.hash)] as const;
 }
 
 /** A link to a view. It keeps the project and the region, unless `query` has them. */
