@@ -193,10 +193,15 @@ impl Database {
         }
         let records: Result<Vec<_>, _> = self.tree.get()?.range(..).collect();
         let records = records.map_err(|error| sled_failed("read", &error))?;
-        open_sled(&spare)?.store(records.iter().map(|(key, record)| (key, Some(&record[..]))))?;
-        sync_tree(&spare)?;
-        renameat_with(CWD, &spare, CWD, &self.folder, RenameFlags::EXCHANGE)
-            .map_err(|error| failed("cannot swap", &spare)(error.into()))?;
+        let swap = || {
+            let copies = records.iter().map(|(key, record)| (key, Some(&record[..])));
+            open_sled(&spare)?.store(copies)?;
+            sync_tree(&spare)?;
+            renameat_with(CWD, &spare, CWD, &self.folder, RenameFlags::EXCHANGE)
+                .map_err(|error| failed("cannot swap", &spare)(error.into()))
+        };
+        // A copy that has filled the disk must not keep it full.
+        swap().inspect_err(|_| drop(remove()))?;
         // From here on, the old instance must not take a write.
         self.is_replaced = true;
         self.adopt_copy()?;

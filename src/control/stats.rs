@@ -396,9 +396,14 @@ impl History {
         Some((session.path.as_ref().map(|(kind, _)| kind.clone()), hops))
     }
 
-    /// Drops the ended sessions that `is_erased` selects.
-    pub fn erase(&mut self, is_erased: impl Fn(&SessionHistory) -> bool) {
-        self.ended.retain(|one| !is_erased(one));
+    /// Returns the ended sessions, each with its start.
+    pub fn ended(&self) -> impl Iterator<Item = (Subject, UnixMillis)> {
+        (self.ended.iter()).map(|one| (one.subject.clone(), one.began_at))
+    }
+
+    /// Drops the ended sessions with these sids.
+    pub fn erase(&mut self, sids: &std::collections::HashSet<&str>) {
+        (self.ended).retain(|one| !sids.contains(one.subject.sid.as_str()));
         self.ended_bytes = self.ended.iter().map(SessionHistory::bytes).sum();
     }
 

@@ -78,6 +78,8 @@ pub struct Participant {
     pub gaps: Vec<Gap>,
     /// As in [`Visit`].
     pub(crate) bad_ms: Option<u32>,
+    /// The time of each takeover, with the previous home.
+    takeovers: Vec<(u64, u64)>,
 }
 
 /// An event with its time.
@@ -180,6 +182,7 @@ impl Call {
             bytes_out: 0,
             gaps: Vec::new(),
             bad_ms: None,
+            takeovers: Vec::new(),
         }
     }
 
@@ -239,6 +242,11 @@ impl Call {
         let mut visits = HashMap::<_, Vec<_>>::new();
         for row in rows {
             visits.entry(row.sid()).or_default().push(row);
+        }
+        for one in &self.events {
+            if let (Event::Takeover { from, .. }, Some(index)) = (&one.event, one.participant) {
+                self.participants[index].takeovers.push((one.at, *from));
+            }
         }
         for one in &mut self.participants {
             let mut own = visits.remove(one.sid.as_str()).unwrap_or_default();
@@ -337,7 +345,22 @@ impl Participant {
     }
 
     fn add_visits(&mut self, visits: &[&Row], now: u64) {
-        let mut covered = self.joined_at;
+        // A home that has crashed before its first sample has left no row.
+        let mut arrived_at = self.joined_at;
+        for (at, from) in std::mem::take(&mut self.takeovers) {
+            let is_of_home = |row: &&Row| {
+                row.at <= at + ARRIVAL_MS && row.body::<Visit>().is_some_and(|one| one.node == from)
+            };
+            if !visits.iter().any(is_of_home) {
+                self.add_gap(arrived_at, at, 0, Some(from));
+            }
+            arrived_at = at;
+        }
+        let mut covered = self
+            .gaps
+            .first()
+            .filter(|gap| gap.start == self.joined_at)
+            .map_or(self.joined_at, |gap| gap.end);
         let mut interrupted = None;
         for row in visits {
             let visit: Visit = row.body().unwrap_or_default();

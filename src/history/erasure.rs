@@ -39,6 +39,8 @@ pub struct Erasures {
     /// Usually one. Two regions may each have created the first.
     keys: BTreeMap<Vec<u8>, hmac::Key>,
     ids: BTreeSet<String>,
+    /// By project, the sessions whose room has an erased person in its name.
+    named: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Erasures {
@@ -54,6 +56,8 @@ impl Erasures {
             let until = subjects.entry(one.subject.clone()).or_default();
             *until = one.at.0.max(*until);
             all.ids.insert(one.id.to_string());
+            let named = all.named.entry(one.project.to_string()).or_default();
+            named.extend(one.named.iter().map(ToString::to_string));
             if !sealed.contains(&&one.key) {
                 sealed.push(&one.key);
             }
@@ -106,6 +110,45 @@ impl Erasures {
             .values()
             .map(|key| hash_with(key, project, &stored));
         hashes.filter_map(|hash| subjects.get(&hash).copied()).max()
+    }
+
+    /// Returns the sessions whose room has an erased person in its name, with their projects.
+    pub(crate) fn named(&self) -> impl Iterator<Item = (&str, &str)> {
+        (self.named.iter())
+            .flat_map(|(project, all)| all.iter().map(move |sid| (project.as_str(), sid.as_str())))
+    }
+
+    pub(crate) fn is_named(&self, project: &str, sid: &str) -> bool {
+        self.named.get(project).is_some_and(|all| all.contains(sid))
+    }
+
+    /// Returns the identities that are erased until `at` or later, and that a room's name has as [`blank`] finds
+    /// them. It hashes each run of whole words.
+    pub(crate) fn people_in(&self, project: &str, name: &str, at: u64) -> Vec<String> {
+        const BOUNDARIES_MAX: usize = 32;
+        let positions = || name.char_indices().map(|(at, _)| at).chain([name.len()]);
+        let starts = positions().filter(|at| !name[..*at].ends_with(char::is_alphanumeric));
+        let mut people = Vec::new();
+        for start in starts.take(BOUNDARIES_MAX) {
+            let ends = positions()
+                .filter(|at| start < *at && !name[*at..].starts_with(char::is_alphanumeric));
+            let words = ends.take(BOUNDARIES_MAX).map(|end| &name[start..end]);
+            let candidates = words.flat_map(|word| [word.to_owned(), format!("sip_{word}")]);
+            people.extend(candidates.filter(|identity| self.person(project, identity) >= Some(at)));
+        }
+        people
+    }
+
+    /// Returns the name of a session's room without the erased people, if the session is [named](Self::named).
+    pub(crate) fn blanked(&self, session: &Row) -> Option<String> {
+        let is_named =
+            session.kind == Kind::SESSION && self.is_named(&session.project, &session.session);
+        let people =
+            is_named.then(|| self.people_in(&session.project, &session.name, session.at))?;
+        let name = (people.iter()).fold(session.name.clone(), |name, one| {
+            blank(&name, one).unwrap_or(name)
+        });
+        (name != session.name).then_some(name)
     }
 
     /// Whether a session is erased.
@@ -166,13 +209,13 @@ impl Traces {
         people.map(|((_, identity), _)| identity.as_str())
     }
 
-    /// Whether a room was that of an erased session at this time.
+    /// Whether a room was that of an erased session at this time. 0 stands for any time.
     fn has_room(&self, erasures: &Erasures, room: &RoomName, at: u64) -> bool {
         self.rows.iter().any(|row| {
             row.kind == Kind::SESSION
                 && row.name == room.name()
                 && row.project == room.project().as_str()
-                && (row.at..=row.ended_at.unwrap_or(u64::MAX)).contains(&at)
+                && (at == 0 || (row.at..=row.ended_at.unwrap_or(u64::MAX)).contains(&at))
                 && erasures.has_session(&row.project, &row.session)
         })
     }
@@ -196,13 +239,28 @@ pub fn leftovers(
         (found.people_in(room))
             .any(|identity| blank(text, identity).is_some() && is_erased(room, identity, at))
     };
+    // What a closed room leaves only guards against old copies, so a name that merely looks like hers may lose it too.
+    let is_in_name = |room: &RoomName, at: u64| {
+        let project = room.project();
+        erasures.until.contains_key(project.as_str())
+            && !state.rooms.contains_key(room)
+            && !erasures
+                .people_in(project.as_str(), room.name(), at)
+                .is_empty()
+    };
     let is_of_erased = |one: &Operation| {
         let at = u64::try_from(one.started_at_ns / 1_000_000).unwrap_or(0);
         let has_erasures = erasures.until.contains_key(one.room.project().as_str());
         has_erasures
             && (found.has_room(erasures, &one.room, at)
                 || (texts_of(one).iter()).any(|text| {
-                    is_erased(&one.room, text, at) || names_person(&one.room, text, at)
+                    // With a shared database, another region may have deleted the rows that tell her rooms.
+                    let project = one.room.project();
+                    let mut people = erasures.people_in(project.as_str(), text, at).into_iter();
+                    is_erased(&one.room, text, at)
+                        || names_person(&one.room, text, at)
+                        || erasures.has_session(project.as_str(), text)
+                        || people.any(|identity| is_erased(&one.room, &identity, at))
                 }))
     };
     let is_about_erased = |event: &QueuedEvent| {
@@ -213,6 +271,7 @@ pub fn leftovers(
         };
         let at = event.at.0;
         erasures.has_session(project.as_str(), room.sid.as_str())
+            || erasures.is_named(project.as_str(), room.sid.as_str())
             || names_person(&event.room, event.room.name(), at)
             || notice
                 .identities()
@@ -241,6 +300,7 @@ pub fn leftovers(
             .filter(|(room, identity, at)| {
                 is_erased(room, identity.as_str(), at.0)
                     || names_person(room, room.name(), at.0)
+                    || is_in_name(room, at.0)
                     || found.has_room(erasures, room, at.0)
             })
             .map(|(room, identity, _)| RevocationKey::of(room, identity))

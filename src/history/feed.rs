@@ -2,15 +2,16 @@
 //!
 //! A backup region sees the same joins, so only the region that serves a participant writes its rows.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
 use flotilla_control::takeover::Cause;
 use flotilla_model::State;
-use flotilla_model::agent::{Dispatch, JobPhase};
+use flotilla_model::agent::{Dispatch, Job, JobPhase};
+use flotilla_model::encoding::digest;
 use flotilla_model::event::{self, Change, RoomEvent};
 use flotilla_model::holders::RoomHash;
-use flotilla_model::id::{EntryId, Revision, RoomName};
+use flotilla_model::id::{EntryId, ParticipantSid, Revision, RoomName};
 use flotilla_model::map::changes;
 use flotilla_model::operation::{Operation, OperationKind, Stage};
 use flotilla_model::participant::{LeaveReason, Participant, ParticipantState};
@@ -19,7 +20,9 @@ use flotilla_model::track::Track;
 
 use crate::row::{self, Coverage, Event, Kind, Phase, Row, Session, Stay, encode, storable};
 
-/// A participant that has not returned this long after an outage has left for another reason.
+/// After an outage, the log has found all lost homes by this time.
+const RECOVERY_MS: u64 = 10_000;
+/// An end that is missing this long after an outage has another cause.
 const RETURN_MS: u64 = 300_000;
 
 /// What a recorder knows of its node.
@@ -31,6 +34,8 @@ pub struct Origin {
     pub writer: String,
     /// From the last time at which the node was known to run, until it has reached a quorum again. Empty for a new node.
     pub outage: Range<u64>,
+    /// When this process has started.
+    pub started_at: u64,
     /// Returns the status of an ended egress.
     pub status_of: fn(&Operation) -> String,
 }
@@ -44,6 +49,8 @@ pub struct Recorder {
     rooms: HashMap<RoomName, Open>,
     /// The session of each running egress, which may outlast its room.
     egresses: BTreeMap<EntryId, String>,
+    /// The participants that an outage has interrupted, and that have not resumed. Their time does not run.
+    paused: HashMap<RoomName, HashSet<ParticipantSid>>,
     /// The row of the present coverage, without its body.
     span: Row,
     coverage: Coverage,
@@ -96,6 +103,7 @@ impl Recorder {
         let mut recorder = Self {
             rooms: (rooms.map(|room| (room.name.clone(), Open::of(room)))).collect(),
             egresses: BTreeMap::new(),
+            paused: HashMap::new(),
             span: Row {
                 kind: Kind::COVERAGE,
                 key: format!("{}/{}", origin.writer, after.0),
@@ -115,7 +123,9 @@ impl Recorder {
                 recorder.session(&room.name, Phase::Open, room.created_at.0);
             }
             for one in room.participants.values().filter(|one| is_own(one)) {
-                recorder.stay(&room.name, one, one.joined_at.0, None);
+                recorder.pause(&room.name, one, at);
+                // The next change may have the same time, and its rows must win.
+                recorder.stay(&room.name, one, at.saturating_sub(row::TICK_MS), None);
             }
         }
         for one in state.open_operations().values() {
@@ -151,6 +161,11 @@ impl Recorder {
     /// Records the next change.
     pub fn handle(&mut self, change: &Change) {
         self.coverage.until = change.revision.0;
+        // Other nodes have continued the log while this one was down.
+        let outage = &mut self.origin.outage;
+        if change.at.0 < self.origin.started_at && !outage.is_empty() {
+            outage.start = outage.start.max(change.at.0);
+        }
         for event in &change.events {
             if let event::Event::Room {
                 room, change: what, ..
@@ -161,7 +176,7 @@ impl Recorder {
         }
         // The commands of one log entry share its two states.
         if change.revision == change.state.revision {
-            self.compare_jobs(change);
+            self.compare_rooms(change);
             self.compare_egresses(change);
         }
     }
@@ -177,7 +192,11 @@ impl Recorder {
                 }
             }
             RoomEvent::Updated | RoomEvent::AudienceNodesChanged => self.update(change, room),
-            RoomEvent::Closed(_) => {
+            RoomEvent::Closed(closed) => {
+                for dispatch in closed.services.dispatches.values() {
+                    self.dispatch(room, Some(dispatch), None, at);
+                }
+                self.paused.remove(room);
                 self.note_holders(&change.before, room);
                 if self.rooms.get(room).is_some_and(|open| open.is_written) {
                     self.session(room, Phase::Ended, at);
@@ -292,7 +311,8 @@ impl Recorder {
             self.rows.push(Row {
                 kind: Kind::METER,
                 key: open.sid.clone(),
-                version: u64::from(is_merged) << 32,
+                // Two regions may both write it, and all stores must keep the same one.
+                version: u64::from(is_merged) << 32 | digest(&plain.region) >> 32,
                 name: row::ROOM.to_owned(),
                 at: started_at,
                 ended_at: Some(open.created_at),
@@ -327,6 +347,9 @@ impl Recorder {
         }
         let (phase, reason) = end.unzip();
         let joined_at = one.joined_at.0;
+        let paused_at = self
+            .is_paused(room, one)
+            .then_some(self.origin.outage.start);
         let body = Stay {
             reason,
             ..Stay::of(one)
@@ -339,7 +362,7 @@ impl Recorder {
             ),
             name: body.kind.clone(),
             at: joined_at,
-            ended_at: end.map(|_| at.max(joined_at)),
+            ended_at: paused_at.or(end.map(|_| at)).map(|at| at.max(joined_at)),
             ..self.row(room, Kind::METER, one.sid.to_string())
         };
         if let Some(region) = &one.presence.imported_from {
@@ -355,6 +378,27 @@ impl Recorder {
         self.rows.push(meter);
     }
 
+    fn is_paused(&self, room: &RoomName, one: &Participant) -> bool {
+        one.presence.awaits_client
+            && self
+                .paused
+                .get(room)
+                .is_some_and(|all| all.contains(&one.sid))
+    }
+
+    /// Pauses a participant that has lost its home in this node's outage, and returns whether it has.
+    fn pause(&mut self, room: &RoomName, one: &Participant, at: u64) -> bool {
+        let outage = &self.origin.outage;
+        one.presence.awaits_client
+            && one.joined_at.0 <= outage.start
+            && (self.origin.started_at..outage.end + RECOVERY_MS).contains(&at)
+            && self
+                .paused
+                .entry(room.clone())
+                .or_default()
+                .insert(one.sid.clone())
+    }
+
     fn departure(
         &mut self,
         change: &Change,
@@ -363,18 +407,14 @@ impl Recorder {
         reason: LeaveReason,
     ) {
         let at = change.at.0;
-        let outage = self.origin.outage.clone();
         let regions = &change.state.regions;
         let (phase, at) = match &one.presence.imported_from {
             Some(from) if regions.serves(from) && !regions.is_silent(from) => return,
             // Its own region may never write the departure.
             Some(_) => (Phase::Presumed, at),
-            None if one.presence.awaits_client
-                && one.joined_at.0 <= outage.start
-                && (outage.start..outage.end + RETURN_MS).contains(&at) =>
-            {
-                (Phase::Presumed, outage.start)
-            }
+            None if self.is_paused(room, one) => (Phase::Presumed, self.origin.outage.start),
+            // Another voter may know of an outage that has ended it earlier.
+            None if one.presence.awaits_client => (Phase::Presumed, at),
             None => (Phase::Ended, at),
         };
         self.stay(room, one, at, Some((phase, reason)));
@@ -389,7 +429,9 @@ impl Recorder {
             to: one.home.0,
             cause: (Cause::of(&change.before, &change.state, from, one.home).name()).to_owned(),
         };
-        if before.is_none_or(|before| before.epoch.term() != one.epoch.term()) {
+        if self.pause(room, one, change.at.0)
+            || before.is_none_or(|before| before.epoch.term() != one.epoch.term())
+        {
             self.stay(room, one, change.at.0, None);
         }
         self.event(
@@ -446,33 +488,69 @@ impl Recorder {
         });
     }
 
-    fn compare_jobs(&mut self, change: &Change) {
+    /// Records the changes of rooms that have no event: those of jobs, and the resumes of paused participants.
+    fn compare_rooms(&mut self, change: &Change) {
+        let at = change.at.0;
         for (name, before, after) in changes(&change.before.rooms, &change.state.rooms) {
-            let [before, after] = [before, after].map(|room| {
-                room.map(|room| room.services.dispatches.clone())
-                    .unwrap_or_default()
-            });
-            for (_, old, new) in changes(&before, &after) {
-                if let Some(new) = new.filter(|new| new.imported_from.is_none()) {
-                    self.dispatch(name, old, new, change.at.0);
-                }
+            let Some(after) = after else {
+                continue;
+            };
+            let known = before
+                .map(|room| room.services.dispatches.clone())
+                .unwrap_or_default();
+            for (_, old, new) in changes(&known, &after.services.dispatches) {
+                self.dispatch(name, old, new, at);
             }
+            let mut resumed = Vec::new();
+            if let Some(paused) = self.paused.get_mut(name) {
+                paused.retain(|sid| {
+                    let one = after.participants.with_sid(sid);
+                    resumed.extend(one.filter(|one| !one.presence.awaits_client && is_own(one)));
+                    one.is_some_and(|one| one.presence.awaits_client)
+                });
+            }
+            resumed
+                .into_iter()
+                .for_each(|one| self.stay(name, one, at, None));
         }
     }
 
-    fn dispatch(&mut self, room: &RoomName, old: Option<&Dispatch>, new: &Dispatch, at: u64) {
-        let jobs = old.map(|old| old.jobs.clone()).unwrap_or_default();
-        for job in changes(&jobs, &new.jobs).filter_map(|(.., job)| job) {
-            let status = match job.phase {
-                JobPhase::Running(_) => None,
-                JobPhase::Succeeded => Some("succeeded".to_owned()),
-                JobPhase::Failed(_) => Some("failed".to_owned()),
-                _ => continue,
-            };
-            // The first row with this key stays.
-            let key = format!("{}/{}", job.id(), u8::from(status.is_some()));
-            let event = Event::Job(job.id().0, new.request.agent_name.clone(), status);
-            self.event(room, key, at, &event);
+    fn dispatch(
+        &mut self,
+        room: &RoomName,
+        old: Option<&Dispatch>,
+        new: Option<&Dispatch>,
+        at: u64,
+    ) {
+        let Some(own) = new.or(old).filter(|one| one.imported_from.is_none()) else {
+            return;
+        };
+        let [old, new] = [old, new].map(|one| one.map(|one| one.jobs.clone()).unwrap_or_default());
+        let has_run = |job: &Job| matches!(job.phase, JobPhase::Running(_) | JobPhase::Detached(_));
+        for (_, old, new) in changes(&old, &new) {
+            // Its room or its dispatch is gone, or a new attempt has replaced it.
+            let dropped =
+                old.filter(|old| has_run(old) && new.is_none_or(|new| new.attempt != old.attempt));
+            let reported = new.and_then(|job| match job.phase {
+                JobPhase::Running(_) => Some((job, None)),
+                JobPhase::Succeeded => Some((job, Some("succeeded"))),
+                JobPhase::Failed(_) => Some((job, Some("failed"))),
+                _ => None,
+            });
+            for (job, status) in dropped
+                .map(|job| (job, Some("ended")))
+                .into_iter()
+                .chain(reported)
+            {
+                // The first row with this key stays.
+                let key = format!("{}/{}", job.id(), u8::from(status.is_some()));
+                let event = Event::Job(
+                    job.id().0,
+                    own.request.agent_name.clone(),
+                    status.map(str::to_owned),
+                );
+                self.event(room, key, at, &event);
+            }
         }
     }
 
@@ -506,7 +584,7 @@ impl Recorder {
 /// The rows must have been read before the state. `outage` is that of the node.
 #[must_use]
 pub fn end_missing(open: Vec<Row>, state: &State, outage: &Range<u64>, now: u64) -> Vec<Row> {
-    let mut running = std::collections::HashSet::new();
+    let mut running = HashSet::new();
     for room in state.rooms.values() {
         running.insert(room.sid.as_str());
         running.extend(room.participants.values().map(|one| one.sid.as_str()));

@@ -79,51 +79,78 @@ pub struct Reader<S> {
     pub retention_ms: u64,
 }
 
-/// Parses the [`Page::next`] of an earlier page. An empty text begins the list.
-///
-/// # Errors
-/// The text is no such cursor.
-pub fn parse_cursor(text: &str) -> Result<Option<(u64, String)>, ReadError> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    let parsed = text
-        .split_once('.')
-        .and_then(|(at, key)| Some((at.parse().ok()?, key.to_owned())));
-    let wrong =
-        || ReadError::Invalid("the cursor is not one that this list has given out".to_owned());
-    parsed
-        .filter(|(at, _)| *at <= END)
-        .map(Some)
-        .ok_or_else(wrong)
+/// A list with pages. An item's *place* in it is a time and a unique text.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum List {
+    /// A project's sessions.
+    Sessions,
+    /// A session's participants.
+    Participants,
+    /// A session's events.
+    Events,
 }
 
-/// Returns up to `size` of `items` after a cursor, and the next cursor. An item's `place` is a time and a unique text.
-///
-/// # Errors
-/// The cursor is wrong.
-pub fn page_of<T>(
-    items: impl IntoIterator<Item = T>,
-    place: impl Fn(&T) -> (u64, String),
-    (cursor, size): (&str, usize),
-    is_ascending: bool,
-) -> Result<(Vec<T>, Option<String>), ReadError> {
-    let after = parse_cursor(cursor)?;
-    let mut rest = Vec::from_iter(items.into_iter().map(|item| (place(&item), item)));
-    rest.retain(|(place, _)| {
-        after
-            .as_ref()
-            .is_none_or(|after| place != after && (place > after) == is_ascending)
-    });
-    rest.sort_by(|one, other| one.0.cmp(&other.0));
-    if !is_ascending {
-        rest.reverse();
+impl List {
+    const fn letter(self) -> char {
+        match self {
+            Self::Sessions => 's',
+            Self::Participants => 'p',
+            Self::Events => 'e',
+        }
     }
-    let has_more = rest.len() > size;
-    rest.truncate(size);
-    let next = if has_more { rest.last() } else { None };
-    let next = next.map(|((at, key), _)| format!("{at}.{key}"));
-    Ok((rest.into_iter().map(|(_, item)| item).collect(), next))
+
+    fn cursor(self, (at, key): &(u64, String)) -> String {
+        format!("{}{at}.{key}", self.letter())
+    }
+
+    /// Returns the place in a cursor. An empty one begins the list.
+    ///
+    /// # Errors
+    /// The text is no cursor of this list.
+    pub fn parse(self, cursor: &str) -> Result<Option<(u64, String)>, ReadError> {
+        if cursor.is_empty() {
+            return Ok(None);
+        }
+        let parts = cursor
+            .strip_prefix(self.letter())
+            .and_then(|rest| rest.split_once('.'));
+        let place = parts.and_then(|(at, key)| Some((at.parse().ok()?, key.to_owned())));
+        let wrong =
+            || ReadError::Invalid("the cursor is not one that this list has given out".to_owned());
+        place
+            .filter(|(at, _)| *at <= END)
+            .map(Some)
+            .ok_or_else(wrong)
+    }
+
+    /// Returns up to `size` of `items` after a cursor, and the next cursor.
+    ///
+    /// # Errors
+    /// The cursor is wrong.
+    pub fn page<T>(
+        self,
+        items: impl IntoIterator<Item = T>,
+        place: impl Fn(&T) -> (u64, String),
+        (cursor, size): (&str, usize),
+        is_ascending: bool,
+    ) -> Result<(Vec<T>, Option<String>), ReadError> {
+        let after = self.parse(cursor)?;
+        let mut rest = Vec::from_iter(items.into_iter().map(|item| (place(&item), item)));
+        rest.retain(|(place, _)| {
+            after
+                .as_ref()
+                .is_none_or(|after| place != after && (place > after) == is_ascending)
+        });
+        rest.sort_by(|one, other| one.0.cmp(&other.0));
+        if !is_ascending {
+            rest.reverse();
+        }
+        let has_more = rest.len() > size;
+        rest.truncate(size);
+        let last = if has_more { rest.last() } else { None };
+        let next = last.map(|(place, _)| self.cursor(place));
+        Ok((rest.into_iter().map(|(_, item)| item).collect(), next))
+    }
 }
 
 impl<S: Source> Reader<S> {
@@ -146,7 +173,7 @@ impl<S: Source> Reader<S> {
         Ok(regions.flat_map(of_region).collect())
     }
 
-    /// Returns up to `size` of the sessions that pass `filter` and `is_wanted`.
+    /// Returns up to `size` of the sessions that pass `filter` and `is_wanted`, which must not look at participants.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -154,7 +181,7 @@ impl<S: Source> Reader<S> {
         &self,
         mut filter: Filter,
         size: usize,
-        is_wanted: impl Fn(&Call) -> bool + Send,
+        is_wanted: impl Fn(&Call) -> bool + Send + Sync,
     ) -> Result<Page, ReadError> {
         let size = size.clamp(1, PAGE_MAX);
         let mut page = Page::default();
@@ -170,10 +197,15 @@ impl<S: Source> Reader<S> {
             let places =
                 BTreeSet::from_iter(reply.rows.into_iter().map(|row| (row.at, row.session)));
             let (places, mut next) =
-                page_of(places, Clone::clone, ("", count), filter.is_ascending)?;
-            let ids = Vec::from_iter(places.iter().map(|(_, id)| id.clone()));
+                List::Sessions.page(places, Clone::clone, ("", count), filter.is_ascending)?;
+            let mut ids = Vec::from_iter(places.iter().map(|(_, id)| id.clone()));
+            if round > 0 {
+                // Few sessions pass, so their participants are not worth reading before the test.
+                let bare = self.calls(&ids, Kind::SESSION).await?;
+                ids.retain(|id| bare.get(id).is_some_and(&is_wanted));
+            }
             let mut calls = self.calls(&ids, Kind::VISIT).await?;
-            for (index, (at, id)) in places.iter().enumerate() {
+            for (index, place @ (_, id)) in places.iter().enumerate() {
                 let call = calls.remove(id).filter(|call| {
                     (follows_merges || call.id == *id)
                         && call.ended_at.is_none_or(|end| end >= filter.ended_from)
@@ -182,12 +214,12 @@ impl<S: Source> Reader<S> {
                 });
                 page.calls.extend(call);
                 if page.calls.len() == size && index + 1 < places.len() {
-                    next = Some(format!("{at}.{id}"));
+                    next = Some(List::Sessions.cursor(place));
                     break;
                 }
             }
             page.next = next;
-            filter.after = parse_cursor(page.next.as_deref().unwrap_or_default())?;
+            filter.after = List::Sessions.parse(page.next.as_deref().unwrap_or_default())?;
             if page.next.is_none() || page.calls.len() == size {
                 break;
             }
@@ -325,6 +357,38 @@ impl<S: Source> Reader<S> {
             .select(Select::Details(call.ids.clone(), sids.collect()))
             .await?;
         Ok(Rows::from_iter(reply.rows).into_vec())
+    }
+
+    /// Counts the sessions of an identity, and returns those whose room has it in its name.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn sessions_of(
+        &self,
+        identity: &str,
+    ) -> Result<(usize, BTreeSet<String>), ReadError> {
+        let filter = Filter {
+            identity: Some(identity.to_owned()),
+            ..Filter::default()
+        };
+        let all = self
+            .select(Select::Sessions(filter, ROWS_MAX as u64))
+            .await?
+            .rows;
+        let all = Vec::from_iter(BTreeSet::from_iter(all.into_iter().map(|row| row.session)));
+        let mut named = BTreeSet::new();
+        for part in all.chunks(10 * PAGE_MAX) {
+            let rows = self
+                .select(Select::Rows(part.to_vec(), Kind::SESSION))
+                .await?
+                .rows
+                .into_iter();
+            named.extend(
+                rows.filter(|row| crate::erasure::blank(&row.name, identity).is_some())
+                    .map(|row| row.session),
+            );
+        }
+        Ok((all.len(), named))
     }
 
     /// Returns the result of a call in one line.

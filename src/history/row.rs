@@ -38,7 +38,7 @@ impl Kind {
     pub(crate) const SHARED: Self = Self::METER;
     /// One writer's sum for a project, a day and a kind of participant. The body is an [`Amount`].
     pub const USAGE: Self = Self(8);
-    /// The time until which a region has summed its meters up in usage rows.
+    /// The time until which a region has summed its meters up in usage rows. The body has the keys of its open ones.
     pub const SEALED: Self = Self(9);
     /// The changes of the Raft log that one voter has recorded without a break. The body is a [`Coverage`].
     pub const COVERAGE: Self = Self(10);
@@ -163,6 +163,9 @@ impl FromIterator<Row> for Rows {
     }
 }
 
+/// The resolution of the time in a [`version`].
+pub(crate) const TICK_MS: u64 = 10;
+
 /// How much is known of a row's end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
@@ -179,7 +182,7 @@ pub(crate) fn version(term_ms: u64, phase: Phase, elapsed_ms: u64) -> u64 {
     const FIRST_TERM_S: u64 = 1_700_000_000;
     const TICKS_MAX: u64 = (1 << 30) - 1;
     let term = (term_ms / 1000).saturating_sub(FIRST_TERM_S);
-    let ticks = (elapsed_ms / 10).min(TICKS_MAX);
+    let ticks = (elapsed_ms / TICK_MS).min(TICKS_MAX);
     let ticks = if phase == Phase::Presumed {
         TICKS_MAX - ticks
     } else {

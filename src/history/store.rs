@@ -36,7 +36,7 @@ const STATEMENT_ROWS_MAX: usize = 64;
 /// Maximum number of rows in one offer. A visit takes up to 20 kB, and usually 2.
 const OFFER_ROWS_MAX: u64 = 512;
 /// Time to wait for a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The store has failed, or does not answer.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -217,7 +217,7 @@ impl Store {
 
     fn new(options: AnyPoolOptions, url: &str, first: Option<u64>) -> Result<Self> {
         sqlx::any::install_default_drivers();
-        let options = options.max_connections(3).acquire_timeout(CONNECT_TIMEOUT);
+        let options = options.max_connections(6).acquire_timeout(CONNECT_TIMEOUT);
         Ok(Self {
             pool: options
                 .idle_timeout(Duration::from_secs(60))
@@ -321,6 +321,11 @@ impl Store {
                 if let Some(name) = blank(&row.name, &stay.name) {
                     row.to_mut().name = name;
                 }
+            }
+        }
+        for row in &mut rows {
+            if let Some(name) = erasures.blanked(row) {
+                row.to_mut().name = name;
             }
         }
         let mut rest = &rows[..];

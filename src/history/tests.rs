@@ -65,6 +65,7 @@ on_both_engines! {
     formats::the_rows_of_the_first_schema_are_read,
     usage::usage_is_the_same_after_sealing_expiry_and_a_restore,
     usage::a_stay_that_changes_its_region_counts_once,
+    usage::regions_and_returning_voters_count_nothing_twice_after_a_seal,
     usage::an_outage_and_a_promotion_count_no_extra_time,
 }
 
@@ -114,6 +115,7 @@ fn origin(region: &str, outage: std::ops::Range<u64>) -> Origin {
     Origin {
         region: region.to_owned(),
         writer: format!("1/{region}{}", outage.end),
+        started_at: outage.end,
         outage,
         status_of: |_| "complete".to_owned(),
     }

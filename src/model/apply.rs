@@ -444,7 +444,7 @@ impl State {
             }
             Command::SetStateBudget { node, bytes } => self.set_budget(*node, *bytes),
             Command::StepClockBack => Ok(self.step_clock_back(context)),
-            Command::Forget(forget) => Ok(self.forget(forget)),
+            Command::Forget(forget) => Ok(self.forget(context.at, forget)),
             Command::Noop => Ok(done(Version(0))),
         }
     }

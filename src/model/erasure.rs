@@ -41,6 +41,9 @@ pub struct Erasure {
     /// The key of the hash. Without it, a file would give away every phone number that was erased.
     #[cbor(n(5), tag(19))]
     pub key: Sealed,
+    /// The sessions whose room has the person in its name. A region may hold one without knowing her.
+    #[cbor(n(6), tag(19))]
+    pub named: BTreeSet<RoomSid>,
 }
 
 /// What the state still has of erased people and sessions.

@@ -81,6 +81,8 @@ pub struct History(Arc<Inner>);
 pub struct Inner {
     parts: Parts,
     started: Instant,
+    /// The same by the wall clock.
+    started_at: u64,
     queue: Arc<Queue>,
     /// Absent if the history is turned off, and has left no file.
     local: Option<Store>,
@@ -90,6 +92,7 @@ pub struct Inner {
     /// Held while erasures are carried out.
     erasing: tokio::sync::Mutex<()>,
     queries: Semaphore,
+    backend_queries: Semaphore,
     /// Ends the pauses between offers, when the node stops.
     is_stopping: Notify,
     /// The tasks write it, and queries and the admin service read it.
@@ -132,10 +135,12 @@ impl History {
             local: local.transpose()?,
             database: Self::check(&parts.config)?,
             started: Instant::now(),
+            started_at: wall_clock_ms(),
             queue: Arc::default(),
             flushing: Default::default(),
             erasing: Default::default(),
             queries: Semaphore::new(QUERIES_MAX),
+            backend_queries: Semaphore::new(QUERIES_MAX - 1),
             is_stopping: Notify::new(),
             progress: Mutex::default(),
             erasures: Mutex::default(),
@@ -173,7 +178,7 @@ impl History {
             let last = self.await_quorum().await;
             let spread = async {
                 // A node that returns must not pass on what was erased meanwhile.
-                while !self.note("erase", self.erase_pending(None).await) {
+                while !self.note("erase", self.erase_here(None).await) {
                     sleep(BATCH_TIME).await;
                 }
                 let keep = async {
@@ -348,6 +353,7 @@ impl Inner {
             region: self.parts.region.clone(),
             writer: self.writer(),
             outage: self.progress().outage.clone(),
+            started_at: self.started_at,
             status_of: |one| {
                 egress::info_of(one)
                     .status()

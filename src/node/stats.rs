@@ -200,9 +200,20 @@ impl Stats {
         }
     }
 
-    /// Drops the ended sessions that `is_erased` selects.
-    pub fn erase(&self, is_erased: impl Fn(&SessionHistory) -> bool) {
-        self.history().erase(is_erased);
+    /// Returns the ended sessions in memory, each with its start.
+    #[must_use]
+    pub fn ended(
+        &self,
+    ) -> Vec<(
+        flotilla_control::stats::Subject,
+        flotilla_model::id::UnixMillis,
+    )> {
+        self.history().ended().collect()
+    }
+
+    /// Drops the ended sessions with these sids.
+    pub fn erase(&self, sids: &std::collections::HashSet<&str>) {
+        self.history().erase(sids);
     }
 
     /// Queries each home for the ICE candidate pairs of the participants with these sids.

@@ -47,6 +47,17 @@ impl Store {
                 found.people.insert((project.to_owned(), name), rooms);
             }
         }
+        for (project, session) in erasures.named() {
+            let sql = Sql::rows(false)
+                .and("FROM records WHERE session = ? AND +kind = 1 AND project = ?");
+            for row in self.fetch_rows(sql.text(session).text(project)).await? {
+                for identity in erasures.people_in(project, &row.name, row.at) {
+                    let rooms = found.people.entry((project.to_owned(), identity));
+                    rooms.or_default().insert(row.name.clone());
+                }
+                found.rows.push(row);
+            }
+        }
         for (project, session) in erasures.sessions() {
             let sql = Sql::rows(false)
                 .and("FROM records WHERE session = ? AND +kind <= 2 AND project = ?");
@@ -75,11 +86,16 @@ impl Store {
         }
     }
 
-    /// Deletes what [`Self::find`] has found, and notes that `erasures` are carried out.
+    /// Deletes what [`Self::find`] has found, and notes that `erasures` are carried out. `scope` follows each id.
     ///
     /// # Errors
     /// The store has failed. A further call finds the rest.
-    pub async fn erase(&self, erasures: &Erasures, found: &Traces) -> Result<()> {
+    pub async fn erase(&self, erasures: &Erasures, found: &Traces, scope: &str) -> Result<()> {
+        for row in &found.rows {
+            if let Some(name) = erasures.blanked(row) {
+                self.rename(&row.session, &name).await?;
+            }
+        }
         for stay in found.rows.iter().filter(|row| row.kind == Kind::STAY) {
             self.erase_stay(stay).await?;
         }
@@ -89,11 +105,17 @@ impl Store {
         }
         for id in erasures.ids() {
             (self.execute(
-                Sql::new("INSERT INTO erasures VALUES (?) ON CONFLICT DO NOTHING").text(id),
+                Sql::new("INSERT INTO erasures VALUES (?) ON CONFLICT DO NOTHING")
+                    .text(&format!("{id}{scope}")),
             ))
             .await?;
         }
         Ok(())
+    }
+
+    async fn rename(&self, session: &str, name: &str) -> Result<()> {
+        let sql = Sql::new("UPDATE records SET name = ? WHERE session = ? AND +kind = 1");
+        self.execute(sql.text(name).text(session)).await.map(drop)
     }
 
     /// Blanks a stay's identity in the name of its room, and deletes its rows.
@@ -110,8 +132,7 @@ impl Store {
             Sql::new("SELECT name FROM records WHERE session = ? AND +kind = 1").text(session);
         for row in self.fetch(names).await? {
             if let Some(name) = blank(&row.try_get::<String, _>(0)?, identity) {
-                let sql = Sql::new("UPDATE records SET name = ? WHERE session = ? AND +kind = 1");
-                self.execute(sql.text(&name).text(session)).await?;
+                self.rename(session, &name).await?;
             }
         }
         let sql = Sql::new(

@@ -1,10 +1,12 @@
 //! Keeps a store small: retention, the limit of its file, and the sealing of usage.
 
+use std::collections::BTreeSet;
+
 use sqlx::Row as _;
 
 use super::{Result, Sql, Store, number};
 use crate::erasure::Erasures;
-use crate::row::{Kind, Row, Rows};
+use crate::row::{Kind, Row, Rows, encode};
 use crate::time::{DAY_MS, day_of};
 use crate::usage::{self, KEPT_MS, SEAL_DELAY_MS};
 
@@ -70,15 +72,12 @@ impl Store {
             return Ok(());
         }
         let meters = self.meters(("region = ?", region), &days).await?;
-        // Without a sum there is nothing to seal, and a restored backup may still bring those days' meters.
         let mut rows = usage::add_up(
             meters
                 .iter()
                 .flat_map(|group| group.rows(days.clone(), now)),
         );
-        if rows.is_empty() {
-            return Ok(());
-        }
+        let running = self.open_meters(region, until).await?;
         // Its kind sorts last, so no sink gets it before the sums.
         rows.push(Row {
             kind: Kind::SEALED,
@@ -87,9 +86,38 @@ impl Store {
             region: region.to_owned(),
             at: until,
             ended_at: Some(until),
+            body: encode(&running),
             ..Row::default()
         });
         self.write(&rows, &Erasures::default()).await
+    }
+
+    /// Returns the keys of a region's open meters that have begun before `before`, except those with a term.
+    async fn open_meters(&self, region: &str, before: u64) -> Result<BTreeSet<String>> {
+        let sql = "SELECT key FROM records WHERE kind = 7 AND ended_at IS NULL AND region = ? AND at < ? AND version < 4294967296";
+        let found = self.fetch(Sql::new(sql).text(region).number(before));
+        (found.await?.iter().map(|row| Ok(row.try_get(0)?))).collect()
+    }
+
+    /// Deletes the open meters that their region no longer had when it sealed. This store was away while they
+    /// ended, and the others have since deleted them, so no end will arrive.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub async fn drop_stale_meters(&self) -> Result<()> {
+        let seals = Sql::rows(false).and("FROM records WHERE session = '' AND kind = 9");
+        for seal in self.fetch_rows(seals).await? {
+            let Some(running) = seal.body::<BTreeSet<String>>() else {
+                continue;
+            };
+            let open = self.open_meters(&seal.region, seal.at).await?;
+            let stale = Vec::from_iter(open.difference(&running).cloned());
+            for keys in stale.chunks(DELETED_MAX as usize) {
+                let sql = "DELETE FROM records WHERE session = '' AND kind = 7 AND key IN ";
+                self.execute(Sql::new(sql).list(keys)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns a region's rows that have begun before `before`, and have no end.
@@ -192,15 +220,17 @@ impl Store {
         Ok(count)
     }
 
-    /// Deletes the rows that the database has got from this buffer, except the coverage for the next start.
+    /// Deletes the rows that the database or the voters have got from this buffer, except the coverage for the next start.
     /// The rows of other nodes go too, so their cursors start again.
     ///
     /// # Errors
     /// The store has failed.
     pub async fn trim(&self, until: u64) -> Result<()> {
-        self.execute(Sql::new("DELETE FROM cursors WHERE seq >= 0"))
-            .await?;
+        let restart = || self.execute(Sql::new("DELETE FROM cursors WHERE seq >= 0"));
+        restart().await?;
         self.delete(|sql| sql.and("seq <= ? AND +kind <> 10").number(until))
-            .await
+            .await?;
+        // An offer in between has moved its cursor past rows that are gone now.
+        restart().await.map(drop)
     }
 }

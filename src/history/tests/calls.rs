@@ -5,7 +5,7 @@ use flotilla_model::cluster::LossCause;
 use super::*;
 use crate::call::Call;
 use crate::feed::end_missing;
-use crate::read::parse_cursor;
+use crate::read::List;
 use crate::store::Filter;
 
 fn names(call: &Call) -> String {
@@ -61,14 +61,22 @@ pub(super) async fn a_call_has_its_participants_events_and_hops(store: &Store) {
 }
 
 pub(super) async fn a_crash_makes_a_good_call_unknown_and_leaves_a_bad_one_bad(store: &Store) {
-    for (room, lost, expected) in [
+    for (room, samples, lost, expected) in [
+        (
+            "early",
+            0,
+            0,
+            "unknown: node 1 has stored no statistics for 22 s",
+        ),
         (
             "good",
+            3,
             0,
             "unknown: node 1 has stored no statistics for 7 s",
         ),
         (
             "bad",
+            3,
             58,
             "bad uplink from anna to node 1: up to 23 % loss for 15 s",
         ),
@@ -77,7 +85,7 @@ pub(super) async fn a_crash_makes_a_good_call_unknown_and_leaves_a_bad_one_bad(s
         log.join(0, room, "anna");
         let mut first = Node::new(1, log.now);
         first.begin(0, &log.client(room, "anna"));
-        first.run(3, lost);
+        first.run(samples, lost);
         log.apply(
             22_000,
             Command::node_lost(NodeId(1), fixture::node(1).boot, LossCause::Crashed),
@@ -92,7 +100,10 @@ pub(super) async fn a_crash_makes_a_good_call_unknown_and_leaves_a_bad_one_bad(s
         let call = reader.call(&session_of(room)).await.expect("is stored");
         assert_eq!(reader.diagnosis(&call).await.as_deref(), Ok(expected));
         assert!(names(&call).contains("participant_resumed"));
-        assert_eq!((call.connection_seconds(), call.bytes_in), (32, 100_000));
+        assert_eq!(
+            (call.connection_seconds(), call.bytes_in),
+            (32, (samples + 2) * 20_000)
+        );
     }
 }
 
@@ -139,7 +150,7 @@ pub(super) async fn filters_and_pages_find_each_session_once(store: &Store) {
                 found.sort_by(|one, other| one.1.cmp(&other.1));
                 return Vec::from_iter(found.into_iter().map(|(_, room)| room));
             };
-            filter.after = parse_cursor(&next).expect("is ours");
+            filter.after = List::Sessions.parse(&next).expect("is ours");
         }
     };
     let mut expected = Vec::from_iter(rooms[..8].iter().map(|room| crate::row::storable(room)));
@@ -218,9 +229,15 @@ pub(super) async fn filters_and_pages_find_each_session_once(store: &Store) {
         ..Filter::default()
     };
     assert_eq!(all(range, 2).await, ["a_", "ab"]);
-    for wrong in ["x", ".", "-1.RM_1", "99999999999999999999.RM_1"] {
+    for wrong in [
+        "x",
+        "s.",
+        "s-1.RM_1",
+        "e1.RM_1",
+        "s99999999999999999999.RM_1",
+    ] {
         assert!(
-            matches!(parse_cursor(wrong), Err(ReadError::Invalid(_))),
+            matches!(List::Sessions.parse(wrong), Err(ReadError::Invalid(_))),
             "{wrong}"
         );
     }

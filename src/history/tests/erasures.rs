@@ -12,6 +12,8 @@ use crate::erasure::{Traces, blank, hash, leftovers};
 use crate::store::Filter;
 
 const CALLER: &str = "sip_+15550100123";
+/// A room that she is in only in another region.
+const HELD: &str = "+15550100123 é";
 const ROOM: &str = "call-_+15550100123_x7";
 
 fn erasures(subject: Subject, at: u64) -> Erasures {
@@ -22,6 +24,7 @@ fn erasures(subject: Subject, at: u64) -> Erasures {
         at: UnixMillis(at),
         until: UnixMillis(at + DAY_MS),
         key: Sealed(b"key".to_vec()),
+        named: [session_of(HELD).into()].into(),
     };
     Erasures::new([&erasure], |key| Some(key.0.clone()))
 }
@@ -32,7 +35,7 @@ fn of_caller(at: u64) -> Erasures {
 
 async fn erase(store: &Store, erasures: &Erasures) -> Traces {
     let found = store.find(erasures, None).await.expect("answers");
-    store.erase(erasures, &found).await.expect("answers");
+    store.erase(erasures, &found, "").await.expect("answers");
     assert!(
         store
             .erased()
@@ -117,6 +120,34 @@ pub(super) async fn late_rows_of_an_erased_person_are_not_stored(store: &Store) 
         store.write(part, &erased).await.expect("answers");
     }
     assert_eq!(listed(store).await, [("call-_erased_x7".into(), 1)]);
+}
+
+#[tokio::test]
+async fn a_region_without_her_stay_blanks_its_room_and_forgets_it() {
+    let (_folder, store) = sqlite();
+    let mut log = Log::at("here", regions().remove(0).state, NOON);
+    let home = log.state.nodes.keys().next().expect("has nodes").0;
+    let mut join = fixture::join_of(HELD, "ben", home);
+    join.create.as_mut().expect("creates its room").sid = session_of(HELD).into();
+    log.apply(0, Command::Join(Box::new(join)));
+    log.close(1_000, HELD);
+    let rows = Rows::from_iter(log.take()).into_vec();
+    write(&store, rows.clone()).await;
+    let erased = of_caller(log.now);
+    erase(&store, &erased).await;
+    let (_folder, late) = sqlite();
+    late.write(&rows, &erased).await.expect("answers");
+    for store in [&store, &late] {
+        assert_eq!(listed(store).await, [("erased é".into(), 1)]);
+    }
+    assert!(has_number(&encode_snapshot(&log.state)));
+    let rest = leftovers(&log.state, &erased, &Traces::default(), |_| Vec::new());
+    log.apply(0, Command::Forget(Box::new(rest)));
+    assert!(!has_number(&encode_snapshot(&log.state)));
+    assert_eq!(
+        log.state.deleted_up_to(&HELD.into()),
+        Some(UnixMillis(NOON))
+    );
 }
 
 #[tokio::test]

@@ -111,6 +111,48 @@ pub(super) async fn a_stay_that_changes_its_region_counts_once(store: &Store) {
     assert_eq!((seconds(&all), all[0].total.sessions), (vec![60], 1));
 }
 
+pub(super) async fn regions_and_returning_voters_count_nothing_twice_after_a_seal(store: &Store) {
+    let (_folder, away) = sqlite();
+    let mut log = Log::new(NOON);
+    log.join(0, "call", "anna");
+    log.join(0, "long", "cara");
+    let begun = log.take();
+    let mut room_meters = Log::at("there", State::clone(&log.state), NOON).take();
+    room_meters.retain(|row| row.name == crate::row::ROOM);
+    assert_eq!(room_meters.len(), 2);
+    // The two stores get the two regions' rows in opposite orders.
+    for (store, order) in [
+        (store, [&begun, &room_meters]),
+        (&away, [&room_meters, &begun]),
+    ] {
+        for rows in order {
+            write(store, rows.clone()).await;
+        }
+    }
+    let shared = async |store: &Store| store.select("", &Select::Backup).await.expect("answers");
+    assert_eq!(shared(store).await, shared(&away).await);
+
+    log.close(60_000, "call");
+    write(store, log.take()).await;
+    let later = NOON + DAY_MS;
+    for region in ["here", "there", "idle"] {
+        store.seal(region, later).await.expect("answers");
+    }
+    store.expire(later, 7 * DAY_MS).await.expect("answers");
+    let expected = days(store, later).await;
+    assert_eq!(seconds(&expected), [60 + 43_200, 43_200]);
+    assert_eq!(expected[0].total.sessions, 2);
+    let rest = shared(store).await;
+    assert!(rest.iter().any(|row| row.key == "idle"));
+
+    write(&away, rest).await;
+    assert_eq!(seconds(&days(&away, later).await), [60 + 43_200, 86_400]);
+    for store in [store, &away] {
+        store.drop_stale_meters().await.expect("answers");
+        assert_eq!(days(store, later).await, expected);
+    }
+}
+
 pub(super) async fn an_outage_and_a_promotion_count_no_extra_time(store: &Store) {
     let mut log = Log::new(NOON);
     log.join(0, "call", "anna");
@@ -140,6 +182,8 @@ pub(super) async fn an_outage_and_a_promotion_count_no_extra_time(store: &Store)
         ..fixture::node(1)
     };
     log.apply(3_600_000, Command::PutNode(restarted));
+    write(store, log.take()).await;
+    assert_eq!(seconds(&days(store, log.now).await), [30]);
     log.close(15_000, "call");
     write(store, log.take()).await;
     assert_eq!(seconds(&days(store, log.now).await), [30]);

@@ -9,7 +9,10 @@ use crate::command::Reply;
 use crate::erasure::{Erasure, Forget};
 use crate::holders::RevocationKey;
 use crate::id::{Identity, RoomName, UnixMillis, Version};
+use crate::permission::Revocation;
 use crate::region::Subject;
+
+static NONE: Identity = Identity(String::new());
 
 impl State {
     /// Returns the erasures of all projects.
@@ -21,13 +24,21 @@ impl State {
     }
 
     /// Returns the identities that outlast their participants: in tombstones, fallbacks, reserved seats and ended
-    /// jobs. Each comes with its room, and with a time during its call.
+    /// jobs. Each comes with its room, and with a time during its call, or 0. An empty identity stands for what
+    /// outlasts a closed room.
     pub fn remembered(&self) -> impl Iterator<Item = (&RoomName, &Identity, UnixMillis)> {
-        let tombstones = self.regions.tombstones.iter();
-        let tombstones = tombstones.filter_map(|((_, subject), tombstone)| match subject {
-            Subject::Session { room, identity, .. } => Some((room, identity, tombstone.created_at)),
-            Subject::Room(_) | Subject::EmptyRoom(_) => None,
-        });
+        let tombstones = self
+            .regions
+            .tombstones
+            .iter()
+            .map(|((_, subject), tombstone)| {
+                let (room, identity) = names_of(subject);
+                (room, identity, tombstone.created_at)
+            });
+        let holds = self.regions.holds.values().map(|hold| &hold.name);
+        let closed = (holds.chain(self.regions.conflicts.iter().map(|one| &one.room)))
+            .filter(|room| !self.rooms.contains_key(*room))
+            .map(|room| (room, &NONE, UnixMillis(0)));
         let seats = self.regions.seats.iter().map(|((room, identity), until)| {
             (
                 room,
@@ -41,10 +52,14 @@ impl State {
                 named_by(job).map(|identity| (&room.name, identity, job.started_at))
             })
         });
-        tombstones.chain(seats).chain(self.fallbacks()).chain(jobs)
+        tombstones
+            .chain(closed)
+            .chain(seats)
+            .chain(self.fallbacks())
+            .chain(jobs)
     }
 
-    pub(super) fn forget(&mut self, forget: &Forget) -> Reply {
+    pub(super) fn forget(&mut self, at: UnixMillis, forget: &Forget) -> Reply {
         self.outbox.forget(&forget.events);
         for id in &forget.operations {
             if self.operation(id).is_some_and(|one| !one.stage.is_open()) {
@@ -54,11 +69,36 @@ impl State {
         let is_named = |room: &RoomName, identity: &Identity| {
             forget.people.contains(&RevocationKey::of(room, identity))
         };
-        for (_, subject) in self.regions.tombstones.clone().keys() {
-            if matches!(subject, Subject::Session { room, identity, .. } if is_named(room, identity))
-            {
+        for ((_, subject), tombstone) in &self.regions.tombstones.clone() {
+            let (room, identity) = names_of(subject);
+            // Only this tombstone tells a silent region that a participant is removed. It expires after that outage.
+            let is_awaited = matches!(subject, Subject::Session { .. })
+                && super::outage::is_needed(&self.regions, subject, tombstone);
+            if is_named(room, identity) && !is_awaited {
                 self.end_tombstone(subject);
+                // A restriction has no name, and keeps a silent region from bringing the room back just as well.
+                if let Subject::Room(_) = subject {
+                    let deletion = Revocation {
+                        before: tombstone.created_at.after(1),
+                        ..Revocation::until(tombstone.until)
+                    };
+                    self.revoke(RevocationKey::of_room(room), deletion);
+                }
             }
+        }
+        let open = self.rooms.clone();
+        let is_closed = |room: &RoomName| is_named(room, &NONE) && !open.contains_key(room);
+        if let Some(own) = self.regions.own_name().cloned() {
+            for hold in self
+                .regions
+                .holds
+                .clone()
+                .values()
+                .filter(|hold| is_closed(&hold.name))
+            {
+                self.put_hold(at, &hold.name, &own, None);
+            }
+            Arc::make_mut(&mut self.regions.conflicts).retain(|one| !is_closed(&one.room));
         }
         for key in self.regions.seats.clone().keys() {
             if is_named(&key.0, &key.1) {
@@ -85,6 +125,13 @@ impl State {
             }
         }
         done(Version(0))
+    }
+}
+
+fn names_of(subject: &Subject) -> (&RoomName, &Identity) {
+    match subject {
+        Subject::Session { room, identity, .. } => (room, identity),
+        Subject::Room(room) | Subject::EmptyRoom(room) => (room, &NONE),
     }
 }
 

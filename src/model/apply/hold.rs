@@ -199,7 +199,13 @@ impl State {
         jobs.filter_map(|job| self.node(self.agents.workers.get(job.worker()?)?.node))
     }
 
-    fn put_hold(&mut self, at: UnixMillis, name: &RoomName, own: &Region, hold: Option<Hold>) {
+    pub(super) fn put_hold(
+        &mut self,
+        at: UnixMillis,
+        name: &RoomName,
+        own: &Region,
+        hold: Option<Hold>,
+    ) {
         let hash = RoomHash::of(name);
         let known = self.regions.holds.get(&hash).map(Arc::as_ref);
         if known == hold.as_ref() {

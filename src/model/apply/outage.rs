@@ -68,7 +68,7 @@ fn has_outage(regions: &Regions) -> bool {
 }
 
 /// A region notices by itself that a client has left, or that a room is empty.
-fn is_needed(regions: &Regions, subject: &Subject, tombstone: &Tombstone) -> bool {
+pub(super) fn is_needed(regions: &Regions, subject: &Subject, tombstone: &Tombstone) -> bool {
     match subject {
         Subject::Room(_) => true,
         Subject::EmptyRoom(_) => false,

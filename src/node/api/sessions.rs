@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use flotilla_history::call::Call;
-use flotilla_history::read::{PAGE_MAX, ReadError, page_of, parse_cursor};
+use flotilla_history::read::{List, PAGE_MAX, ReadError};
 use flotilla_history::store::{Filter, ROWS_MAX, Select};
 use flotilla_history::time::{self, DAY_MS, END};
 use flotilla_model::id::ProjectId;
@@ -149,7 +149,10 @@ impl Query {
     ) -> Response {
         let history = self.history.clone();
         let project = self.project.clone();
-        match history.read(&project, |reader| handler(self, reader)).await {
+        match history
+            .read_for_backend(&project, |reader| handler(self, reader))
+            .await
+        {
             Ok(body) => ([(header::CACHE_CONTROL, "no-store")], Json(body)).into_response(),
             Err(error) => Refusal(status_of(error)).into_response(),
         }
@@ -246,7 +249,7 @@ async fn list(query: Query, reader: Reader) -> Answer {
         started_before: end,
         ended_from: if statuses == [0] { END } else { 0 },
         is_ascending: query.is_ascending(false)?,
-        after: parse_cursor(query.cursor())?,
+        after: List::Sessions.parse(query.cursor())?,
         search: None,
     };
     let tags = Vec::from_iter(query.all("filter.tags"));
@@ -268,7 +271,7 @@ async fn list(query: Query, reader: Reader) -> Answer {
 
 async fn detail(query: Query, reader: Reader) -> Answer {
     let call = query.call(&reader).await?;
-    let (people, next) = page_of(
+    let (people, next) = List::Participants.page(
         json::people(&call),
         |one| one.place(false),
         ("", PAGE_DEFAULT),
@@ -289,7 +292,7 @@ async fn participants(query: Query, reader: Reader) -> Answer {
     )? == [1];
     let page = (query.cursor(), query.size("page.pageSize")?);
     let call = query.call(&reader).await?;
-    let (people, next) = page_of(
+    let (people, next) = List::Participants.page(
         json::people(&call),
         |one| one.place(by_departure),
         page,
@@ -326,7 +329,8 @@ async fn events(query: Query, reader: Reader) -> Answer {
             && (sid.is_none()
                 || one.participant.map(|index| &call.participants[index].sid) == sid.as_ref())
     }));
-    let (events, next) = page_of(wanted, |one| one.place(), page, query.is_ascending(true)?)?;
+    let (events, next) =
+        List::Events.page(wanted, |one| one.place(), page, query.is_ascending(true)?)?;
     Ok(json::list(
         events.into_iter().map(|one| json::event(&call, one)),
         next,

@@ -24,6 +24,10 @@ use crate::mesh::proto::{
 
 /// Maximum size of an offer or of a query's reply.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// The name of the task for [`Sink::Database`] in messages.
+pub(super) const DATABASE_TASK: &str = "copy to its database";
+/// The log's version in the first release with a history.
+pub(super) const FIRST_LOG_VERSION: u8 = 19;
 /// Timeout for one offer.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after the start in which the other voters begin to offer what this one has missed.
@@ -101,7 +105,7 @@ impl History {
             };
             self.progress().sinks.insert(sink, delivery);
             if sink == Sink::Database {
-                self.note("copy to its database", sent.map(drop));
+                self.note(DATABASE_TASK, sent.map(drop));
             }
             if delivery != Delivery::Behind {
                 let _ = timeout(BATCH_TIME, is_stopping).await;
@@ -114,7 +118,7 @@ impl History {
 }
 
 impl Inner {
-    fn sinks(&self) -> BTreeSet<Sink> {
+    pub(super) fn sinks(&self) -> BTreeSet<Sink> {
         if self.database.is_some() {
             return [Sink::Database].into();
         }
@@ -160,14 +164,21 @@ impl Inner {
         }
     }
 
-    /// Whether a voter that answers, or the database, lacks more than the last second of this node's rows.
+    /// Whether the database or a voter lacks more than the last second of this node's rows. A voter that refuses
+    /// them counts only while it answers pings, and no other one has them.
     #[must_use]
     pub fn is_copying(&self) -> bool {
         let progress = self.progress();
+        let has_copy = (progress.sinks.iter())
+            .any(|one| matches!(one, (Sink::Voter(..), Delivery::Current(_))));
+        // A release without a history refuses all rows.
+        let is_excused = has_copy || !self.group().state().all_read(FIRST_LOG_VERSION);
         let mut sinks = self.sinks().into_iter().take_while(|_| self.is_on());
         sinks.any(|sink| match (sink, progress.sinks.get(&sink)) {
             (Sink::Region(..), _) | (_, Some(Delivery::Current(_))) => false,
-            (Sink::Voter(..), Some(Delivery::Failing)) => false,
+            (Sink::Voter(node, _), Some(Delivery::Failing)) => {
+                !is_excused && !self.parts.remote.mesh.is_unreachable(node)
+            }
             _ => true,
         })
     }

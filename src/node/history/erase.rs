@@ -1,5 +1,6 @@
 //! Carries out the erasures of the catalog: at once in the stores and the state, and within an hour in all files.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -28,12 +29,16 @@ use crate::proposal::new_request;
 
 /// How long an erasure waits for others, with which it shares the rewrite of the files.
 const SCRUB_DELAY: Duration = Duration::from_mins(50);
-/// Pause after a rewrite that has failed.
+/// Pause after a rewrite that has failed. It doubles up to [`SCRUB_DELAY`], because each attempt purges the log.
 const SCRUB_RETRY: Duration = Duration::from_secs(10);
 /// How long the admin service waits for the nodes' rewrites. It is below the timeout of its calls.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(70);
 /// Timeout for the search of the database.
 const DATABASE_TIMEOUT: Duration = Duration::from_mins(10);
+/// Maximum number of sessions that an erasure lists. The regions that have served the person need no list.
+const NAMED_MAX: usize = 1_000;
+/// A node that learns of an erasure later than this was down or cut off.
+const LATE_MS: u64 = 10_000;
 /// An erasure stays at least this long, so that it reaches a node that was down.
 const KEPT_MS_MIN: u64 = 30 * DAY_MS;
 
@@ -46,9 +51,14 @@ fn failed(error: impl ToString) -> StoreError {
 }
 
 impl History {
-    /// Returns a new erasure of an identity, or else of a session.
+    /// Returns a new erasure of an identity, or else of a session. The rooms of `named` have the identity in their names.
     #[must_use]
-    pub fn new_erasure(&self, project: &ProjectId, identity: &str, session: &str) -> Erasure {
+    pub fn new_erasure(
+        &self,
+        project: &ProjectId,
+        [identity, session]: [&str; 2],
+        named: BTreeSet<String>,
+    ) -> Erasure {
         let key =
             (self.erasures().key()).map_or_else(|| rand::random::<[u8; 32]>().to_vec(), Vec::from);
         let at = self.group().time();
@@ -63,6 +73,7 @@ impl History {
             at,
             until: at.after(KEPT_MS_MIN.max(retention_ms + DAY_MS)),
             key: self.parts.cipher.seal(&key),
+            named: named.into_iter().take(NAMED_MAX).map(Into::into).collect(),
         }
     }
 
@@ -133,18 +144,32 @@ impl Inner {
         Erasures::new(erasures, |key| self.parts.cipher.open(key))
     }
 
-    /// Follows the catalog's erasures. Those of before the start are due at once.
+    /// Follows the catalog's erasures. A node that has missed one rewrites its files at once.
     pub(super) async fn erase(&self) {
         let mut ticker = aligned_interval(BATCH_TIME);
-        let mut seen = self.erasures();
+        let mut seen = Arc::<Erasures>::default();
         let mut was_leader = self.is_leader();
-        let mut scrub_at = Some(Instant::now());
+        let mut scrub_at: Option<Instant> = None;
+        let mut pause = SCRUB_RETRY;
         loop {
             let present = self.erasures();
             // A new leader takes over the database.
             if !Arc::ptr_eq(&seen, &present) || self.is_leader() != was_leader {
                 let is_leader = self.is_leader();
-                scrub_at.get_or_insert(Instant::now() + SCRUB_DELAY);
+                let late_before = self.started_at.max(crate::clock::wall_clock_ms() - LATE_MS);
+                let state = self.group().state();
+                for one in state
+                    .erasures()
+                    .filter(|one| !seen.ids().contains(one.id.as_str()))
+                {
+                    let due = Instant::now()
+                        + if one.at.0 < late_before {
+                            Duration::ZERO
+                        } else {
+                            SCRUB_DELAY
+                        };
+                    scrub_at = Some(scrub_at.map_or(due, |at| at.min(due)));
+                }
                 if self.note("erase", self.erase_pending(None).await) {
                     seen = present;
                     was_leader = is_leader;
@@ -152,45 +177,65 @@ impl Inner {
             }
             if scrub_at.is_some_and(|at| at <= Instant::now()) {
                 let is_done = self.note("rewrite its files", self.scrub().await);
-                scrub_at = (!is_done).then(|| Instant::now() + SCRUB_RETRY);
+                scrub_at = (!is_done).then(|| Instant::now() + pause);
+                pause = scrub_at.map_or(SCRUB_RETRY, |_| SCRUB_DELAY.min(2 * pause));
             }
             ticker.tick().await;
         }
     }
 
     /// Deletes what the new erasures name. `known` has the id and the identity of one of them, which saves a search.
-    pub(super) async fn erase_pending(
-        &self,
-        known: Option<&[String; 2]>,
-    ) -> Result<(), StoreError> {
+    async fn erase_pending(&self, known: Option<&[String; 2]>) -> Result<(), StoreError> {
+        self.erase_here(known).await?;
         let _turn = self.erasing.lock().await;
-        let all = self.erasures();
-        if all.ids().is_empty() {
-            return Ok(());
-        }
-        self.parts.stats.erase(|one| {
-            let project = one.subject.room.project();
-            all.person(project.as_str(), one.subject.identity.as_str()) >= Some(one.began_at.0)
-        });
-        // A full disk must not keep the stored rows from being deleted.
-        let _ = self.flush().await;
-        self.forget(&Traces::default()).await?;
-        if let Some(local) = &self.local {
-            self.erase_in(local, known).await?;
-        }
         match &self.database {
             Some(database) if known.is_some() || self.is_leader() => {
-                within(DATABASE_TIMEOUT, self.erase_in(database, known)).await
+                // Each region searches once, because it may have written rows before it knew of the erasure.
+                let scope = format!("/{}", self.parts.region);
+                within(DATABASE_TIMEOUT, self.erase_in(database, &scope, known)).await
             }
             _ => Ok(()),
         }
     }
 
-    async fn erase_in(&self, store: &Store, known: Option<&[String; 2]>) -> Result<(), StoreError> {
+    /// Does the part of [`Self::erase_pending`] that needs no database.
+    pub(super) async fn erase_here(&self, known: Option<&[String; 2]>) -> Result<(), StoreError> {
+        let _turn = self.erasing.lock().await;
+        let all = self.erasures();
+        if all.ids().is_empty() {
+            return Ok(());
+        }
+        // The `stats` task waits for the statistics' lock, so the hashes are computed without it.
+        let mut ended = self.parts.stats.ended();
+        ended.retain(|(one, began_at)| {
+            all.person(one.room.project().as_str(), one.identity.as_str()) >= Some(began_at.0)
+        });
+        let sids = ended.iter().map(|(one, _)| one.sid.as_str());
+        self.parts.stats.erase(&sids.collect());
+        // A full disk must not keep the stored rows from being deleted.
+        let _ = self.flush().await;
+        self.forget(&Traces::default()).await?;
+        match &self.local {
+            Some(local) => self.erase_in(local, "", known).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The store notes an erasure as done under its id and `scope`.
+    async fn erase_in(
+        &self,
+        store: &Store,
+        scope: &str,
+        known: Option<&[String; 2]>,
+    ) -> Result<(), StoreError> {
+        if self.erasures().ids().is_empty() {
+            return Ok(());
+        }
         let done = store.erased().await?;
         let state = self.group().state();
         let pending = (state.erasures()).filter(|one| {
-            !done.contains(one.id.as_str()) && known.is_none_or(|[id, _]| one.id.as_str() == id)
+            !done.contains(&format!("{}{scope}", one.id))
+                && known.is_none_or(|[id, _]| one.id.as_str() == id)
         });
         let pending = self.open(pending);
         if pending.ids().is_empty() {
@@ -201,10 +246,9 @@ impl Inner {
             .await?;
         // Only the rows tell which rooms a person was in, so they go last.
         self.forget(&found).await?;
-        self.parts
-            .stats
-            .erase(|one| (found.rows.iter()).any(|row| row.key == one.subject.sid.as_str()));
-        store.erase(&pending, &found).await
+        let sids = found.rows.iter().map(|row| row.key.as_str());
+        self.parts.stats.erase(&sids.collect());
+        store.erase(&pending, &found, scope).await
     }
 
     /// Removes what the replicated state still has of the erased people and sessions.
@@ -235,7 +279,7 @@ impl Inner {
     async fn scrub(&self) -> Result<(), StoreError> {
         let erasures = self.erasures();
         let has_all = |note: &str| {
-            let noted = std::collections::BTreeSet::from_iter(note.lines());
+            let noted = BTreeSet::from_iter(note.lines());
             erasures.ids().iter().all(|id| noted.contains(id.as_str()))
         };
         if has_all(&self.group().scrubbed()) {

@@ -11,16 +11,18 @@ use flotilla_model::id::{NodeId, ProjectId};
 use flotilla_raft::Lane;
 use futures_util::future::join_all;
 
-use super::copy::{Delivery, Sink, client, within};
+use super::copy::{DATABASE_TASK, Delivery, Sink, client, within};
 use super::{History, Inner};
 use crate::clock::wall_clock_ms;
 use crate::mesh::proto::SelectRequest;
 use crate::proposal::can_change;
 
-/// Timeout for one store's answer.
-const STORE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Timeout for one store's answer. The console waits 8 s, and must get the cause before.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for another region's answer.
-const REGION_TIMEOUT: Duration = Duration::from_secs(10);
+const REGION_TIMEOUT: Duration = Duration::from_secs(6);
+/// Timeout for a backend's whole request.
+const BACKEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the usage in a backup.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,6 +41,26 @@ fn unavailable(error: impl ToString) -> ReadError {
 }
 
 impl History {
+    /// Like [`Self::read`], for a project's backend. Backends leave one turn to the operators.
+    ///
+    /// # Errors
+    /// As [`Self::read`], or `question` takes too long.
+    pub async fn read_for_backend<
+        T: Send + 'static,
+        F: Future<Output = Result<T, ReadError>> + Send + 'static,
+    >(
+        &self,
+        project: &ProjectId,
+        question: impl FnOnce(Reader) -> F,
+    ) -> Result<T, ReadError> {
+        let read = async {
+            let _turn = self.backend_queries.acquire().await;
+            self.read(project, question).await
+        };
+        let late = |_| unavailable(format!("no answer within {BACKEND_TIMEOUT:?}"));
+        (tokio::time::timeout(BACKEND_TIMEOUT, read).await).map_err(late)?
+    }
+
     /// Runs `question` on the history's thread.
     ///
     /// # Errors
@@ -177,7 +199,7 @@ impl Inner {
             None => self.has_caught_up(),
         };
         let progress = self.progress();
-        let failing = ["write", "copy to its database"]
+        let failing = ["write", DATABASE_TASK]
             .into_iter()
             .filter_map(|task| progress.faults.get(task));
         // A fault shows after its rows have waited.
@@ -195,6 +217,10 @@ impl Inner {
         let Some(store) = self.main().take_if(|_| self.is_on()) else {
             return Err(StoreError(ReadError::Off.to_string()));
         };
+        // The task that copies tries again every few seconds, so a caller need not wait for the same failure.
+        if let Some((_, error)) = self.progress().faults.get(DATABASE_TASK) {
+            return Err(StoreError(error.clone()));
+        }
         Ok(Answer {
             behind_since: self.behind_since(),
             rows: within(

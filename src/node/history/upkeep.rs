@@ -8,13 +8,13 @@ use flotilla_raft::interval::aligned_interval;
 use tokio::time::Instant;
 
 use super::Inner;
-use super::copy::{Delivery, Sink, within};
+use super::copy::{Delivery, within};
 use crate::clock::wall_clock_ms;
 
 const TICK: Duration = Duration::from_secs(5);
 /// Longest interval between two passes of the retention.
 const EXPIRY_INTERVAL_MAX: Duration = Duration::from_mins(10);
-/// Interval at which the leader looks for rows whose end no voter has recorded.
+/// Interval at which a store is searched for rows whose end it has missed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// Time from the start until a leader seals. Other regions have told it by then which stays they have taken over.
 const SEAL_AFTER: Duration = Duration::from_mins(10);
@@ -49,13 +49,17 @@ impl Inner {
                 written.mark_unchanged();
                 self.note("bound its file", self.bound(local, expires).await);
             }
-            if !self.is_leader() || self.behind_since().is_some() {
+            let has_store = self.is_leader() || self.database.is_none() && self.is_voter();
+            if !has_store || self.behind_since().is_some() {
                 self.note("look after its rows", Ok(()));
                 continue;
             }
             let pass = async {
                 if is_due(&mut swept_at, SWEEP_INTERVAL) {
                     self.sweep(main, now).await?;
+                }
+                if !self.is_leader() {
+                    return Ok(());
                 }
                 if expires && self.started.elapsed() > SEAL_AFTER {
                     main.seal(&self.parts.region, now).await?;
@@ -74,8 +78,7 @@ impl Inner {
     async fn bound(&self, local: &Store, expires: bool) -> Result<(), StoreError> {
         let config = &self.parts.config;
         let metrics = &self.parts.metrics;
-        let delivery = self.progress().sinks.get(&Sink::Database).copied();
-        if let Some(Delivery::Current(until)) = delivery {
+        if let Some(until) = self.delivered() {
             local.trim(until).await?;
         }
         if expires {
@@ -95,7 +98,22 @@ impl Inner {
         local.shrink(config.bytes_max).await
     }
 
+    /// Returns the sequence number up to which the local store is only a buffer that all sinks have emptied.
+    fn delivered(&self) -> Option<u64> {
+        if self.database.is_none() && self.is_voter() {
+            return None;
+        }
+        let sinks = self.sinks();
+        let progress = self.progress();
+        let cursor = |sink| match progress.sinks.get(sink) {
+            Some(Delivery::Current(until)) => Some(*until),
+            _ => None,
+        };
+        sinks.iter().map(cursor).min()?
+    }
+
     async fn sweep(&self, main: &Store, now: u64) -> Result<(), StoreError> {
+        main.drop_stale_meters().await?;
         let open = main.open_rows(&self.parts.region, now).await?;
         if open.is_empty() {
             return Ok(());

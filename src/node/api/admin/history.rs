@@ -2,9 +2,9 @@
 
 use flotilla_history::call::{Call, Participant, Timed};
 use flotilla_history::gap::Gap;
-use flotilla_history::read::{PAGE_MAX, ReadError, Source as _, page_of, parse_cursor};
+use flotilla_history::read::{List, PAGE_MAX, ReadError};
 use flotilla_history::row::{Event, Row};
-use flotilla_history::store::{Filter, ROWS_MAX, Select};
+use flotilla_history::store::Filter;
 use flotilla_history::time::{DAY_MS, day_of, format_day, parse_day};
 use flotilla_history::usage::{self, Used};
 use flotilla_model::catalog::{CatalogCommand, EntryKind, Value};
@@ -60,7 +60,7 @@ impl AdminService {
         let filter = Filter {
             identity: given(request.identity),
             room: given(request.room),
-            after: parse_cursor(&page.token).map_err(status_of)?,
+            after: List::Sessions.parse(&page.token).map_err(status_of)?,
             search: given(page.search),
             ended_from: request.since_ms,
             started_before: (request.until_ms > 0).then(|| request.until_ms.saturating_add(1)),
@@ -107,7 +107,7 @@ impl AdminService {
                     .any(|text| text.to_lowercase().contains(&search))
             }));
             let size = size_of(&page, [PAGE_MAX / 2, PAGE_MAX]);
-            let (listed, next) = page_of(
+            let (listed, next) = List::Participants.page(
                 matching,
                 |one| (one.joined_at, one.sid.clone()),
                 (&page.token, size),
@@ -148,7 +148,8 @@ impl AdminService {
                         .is_none_or(|index| sids.contains(&call.participants[index].sid)))
                     && (search.is_empty() || matches(event(&call, one)))
             });
-            let (listed, next) = page_of(wanted, |one| one.place(), (&page.token, size), true)?;
+            let (listed, next) =
+                List::Events.page(wanted, |one| one.place(), (&page.token, size), true)?;
             Ok(proto::ListSessionEventsResponse {
                 events: listed.into_iter().map(|one| event(&call, one)).collect(),
                 next_page_token: next.unwrap_or_default(),
@@ -226,34 +227,31 @@ impl AdminService {
         }
         let history = &self.context.history;
         let state = self.read_catalog().await?;
-        let select = match given(identity.clone()) {
-            None => Select::Rows(
-                vec![session_id.clone()],
-                flotilla_history::row::Kind::SESSION,
-            ),
-            identity => Select::Sessions(
-                Filter {
-                    identity,
-                    ..Filter::default()
-                },
-                ROWS_MAX as u64,
-            ),
+        let subject = [identity.clone(), session_id.clone()];
+        let find = async move |reader: Reader| match &subject {
+            [_, session] if !session.is_empty() => {
+                Ok(((1, Default::default()), reader.call(session).await?.ids))
+            }
+            [identity, _] => Ok((reader.sessions_of(identity).await?, Vec::new())),
         };
-        let find = async |reader: Reader| reader.source.select(&reader.project, select).await;
-        let sessions: std::collections::BTreeSet<_> = match history.read(&project, find).await {
-            Err(ReadError::Off) => Default::default(),
-            found => found
-                .map_err(status_of)?
-                .rows
-                .into_iter()
-                .map(|row| row.session)
-                .collect(),
+        let ((sessions, named), merged) = match history.read(&project, find).await {
+            Err(ReadError::Off | ReadError::NotFound(_)) => Default::default(),
+            // A region that does not answer erases when it returns.
+            Err(ReadError::Unavailable(_)) if !history.silent_regions().is_empty() => {
+                Default::default()
+            }
+            found => found.map_err(status_of)?,
         };
-        let erasure = history.new_erasure(&project, &identity, &session_id);
+        for other in merged.iter().filter(|id| **id != session_id) {
+            let erasure = history.new_erasure(&project, ["", other], Default::default());
+            self.change_catalog(CatalogCommand::Create(Value::Erasure(erasure)))
+                .await?;
+        }
+        let erasure = history.new_erasure(&project, [&identity, &session_id], named);
         let id = erasure.id.clone();
         self.change_catalog(CatalogCommand::Create(Value::Erasure(erasure)))
             .await?;
-        info!(%project, erasure = %id, sessions = sessions.len(), "erasure requested by an operator");
+        info!(%project, erasure = %id, sessions, "erasure requested by an operator");
         let pending = history.finish_erasure(id.as_str(), &identity, wait).await;
         let pending = pending.map_err(|error| {
             Status::unavailable(format!(
@@ -261,7 +259,7 @@ impl AdminService {
             ))
         })?;
         Ok(proto::EraseResponse {
-            sessions: count(sessions.len()),
+            sessions: count(sessions),
             remains: remains(&state, &project, &identity, &session_id),
             pending_nodes: pending.iter().map(|node| node.0).collect(),
         })
@@ -384,9 +382,9 @@ fn event(call: &Call, one: &Timed) -> proto::SessionEvent {
         }
         (Event::Joined, Some(one)) => one.stay.kind.clone(),
         (Event::Active, Some(one)) => one.path.clone().unwrap_or_default(),
-        (Event::Left, Some(one)) => {
-            crate::api::sessions::reason_name(one.stay.reason).to_lowercase()
-        }
+        (Event::Left, Some(one)) => crate::api::sessions::reason_name(one.stay.reason)
+            .to_lowercase()
+            .replace('_', " "),
         _ => String::new(),
     };
     proto::SessionEvent {

@@ -90,6 +90,8 @@ impl AdminService {
             let Some(call) = reader.sessions(filter, 1, |_| true).await?.calls.pop() else {
                 return Ok(Stored::default());
             };
+            // Only the events tell of a home that has stored nothing.
+            let call = reader.call(&call.id).await?;
             let (own, mut others): (Vec<_>, Vec<_>) = call
                 .participants
                 .iter()
