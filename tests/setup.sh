@@ -21,10 +21,12 @@ policy=/usr/sbin/policy-rc.d
 backup=$policy.before-flotilla
 
 # Installs the package of each COMMAND:PACKAGE argument whose command is missing.
+# A command with a slash is a pattern of paths.
 # The body is a subshell, so its EXIT trap runs when the function ends.
 install_packages() (
   missing=()
   for pair; do
+    [[ $pair == /* ]] && compgen -G "${pair%:*}" >/dev/null && continue
     PATH="$PATH:/usr/sbin:/sbin" command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
   done
   ((${#missing[@]})) || exit 0
@@ -148,7 +150,7 @@ for part in "${@:?name python, sdks, system, long, deploy, bench, lint or releas
   system)
     install_packages chromium:chromium firefox-esr:firefox-esr openssl:openssl certutil:libnss3-tools \
       ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps curl:curl \
-      redis-server:redis-server prometheus:prometheus shellcheck:shellcheck
+      redis-server:redis-server '/usr/lib/postgresql/*/bin/initdb:postgresql' prometheus:prometheus shellcheck:shellcheck
     ;;
   long)
     # Firefox decodes H.264 with the libraries of FFmpeg.
