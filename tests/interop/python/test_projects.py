@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 from cluster import ROOT, free_port
 from differential.clients import Signal, Socket, join_query, peer, signal
+from history import History
 from livekit.protocol import agent
 from media import until
 from projects import DENIED, INVALID, NOT_FOUND, OK, OWN_ADDRESSES, RPCS, UNAUTHENTICATED, UNIMPLEMENTED, Project, play, rpc, running
@@ -27,6 +28,7 @@ ANNA, GUEST, ELSEWHERE = {"room": ROOM, "identity": "anna"}, {"room": ROOM, "ide
 PEOPLE = GUEST, ELSEWHERE
 FILE = {"filepath": "{room_name}-{track_id}"}
 STREAM = {"input_type": "WHIP_INPUT", "participant_identity": "other"}
+SESSION = "/v0/projects/{project}/sessions/{session}"
 
 # In the order in which the caller's own objects allow them.
 API = {
@@ -110,10 +112,14 @@ RPC = {
     "ListEgresses": (VIEWER, [{}, {"page": {"search": "$egress"}}]),
     "ListWebhooks": (VIEWER, [*ROOMS, {}]),
     "Watch": (VIEWER, [*ROOMS, {}]),
+    "ListSessions": (VIEWER, [{}, {"identity": "$guest"}, {"room": "$room"}, *({"page": {"search": kind}} for kind in ("$room", "$guest", "$session", "$sid"))]),
+    **dict.fromkeys(["GetSession", "ListSessionParticipants", "ListSessionEvents"], (VIEWER, [{"session_id": "$session"}])),
+    "GetUsage": (VIEWER, [{"csv": True}]),
     "ResendWebhooks": (MODERATOR, [{"numbers": ["$event"]}, {"all": True, "room": "$room"}]),
     "MuteTrack": (MODERATOR, [ANNA | {"track": "$track"}]),
     "RemoveParticipant": (MODERATOR, [*PEOPLE, GUEST | {"revoke_tokens": True}]),
     "CloseRoom": (MODERATOR, [{"room": "$room"}]),
+    "Erase": (ADMIN, [{"identity": "$departed"}, {"session_id": "$session"}]),
     "UpdateProject": (ADMIN, [{"remote_unmute": True}]),
     "ListApiKeys": (ADMIN, [{}]),
     # As with numbers, a key leads to one project. Its import has its own test.
@@ -161,7 +167,7 @@ def routes():
 
     top = body("api.rs", "router")
     bodies = [top, *(body(f"api/{module}.rs", "routes") for module in re.findall(r"(\w+)::routes\(", top))]
-    return {path for one in bodies for path in re.findall(r'(?<!permanent\()"((?:/|\{path\}/\{)[^"]*)"', one)}
+    return {path for one in bodies for path in re.findall(r'(?<!permanent\()"((?:/|\{path\}/\{|\{SESSION\}/)[^"]*)"', one)}
 
 
 async def register(run, name):
@@ -191,6 +197,10 @@ async def fill(run):
         project.admin_token(name, VIEWER)
     for name in run.room, own["room"]:
         await run.must("CreateRoom", name=name, metadata=private)
+    # An erasure takes only what has ended.
+    own["departed"] = f"departed-of-{tag}"
+    own["session"] = (await signal(run, own["departed"], room=f"ended-of-{tag}")).join.room.sid
+    await run.must("DeleteRoom", room=f"ended-of-{tag}")
     own |= await run.create_records(number)
     run.anna = await peer(run, "anna", {"metadata": private})
     own |= {"sid": run.anna.sid, "track": await run.anna.publish()}
@@ -205,6 +215,7 @@ async def fill(run):
     await run.poll("ListParticipants", lambda listed: len(listed.participants) == 2, room=own["room"])
     await run.poll("ListDispatch", lambda listed: all(job.state.started_at for one in listed.agent_dispatches for job in one.state.jobs))
     _, queued = await rpc(run.cluster, "ListWebhooks", {"room": run.room}, project=project.id)
+    await History(project).shows(own["session"], lambda shown: shown["session"]["ended_at_ms"] and shown["participants"])
     run.own = own
     # An egress id ends in its project, which a missing one keeps.
     run.missing = {kind: re.sub(r".{4}(?=-p_\w+$)|.{4}$", "zzzz", value, count=1) for kind, value in own.items()}
@@ -367,6 +378,22 @@ async def try_regions(run, other, path):
     assert (await assert_as_missing(other, "$room", ask))[0] == 200
 
 
+async def try_history(run, other, path):
+    path = path.replace("{SESSION}", SESSION)
+
+    async def ask(names, project=run.project.id, query=None):
+        url = path.format(project=project, session=names["session"])
+        return await History(run.project, 2).get(url, filled(query or {}, names, run))
+
+    assert (await ask(run.own))[0] == 200
+    assert (await assert_as_missing(other, ["$project", "$session"], lambda names: ask(names, names["project"])))[0] == 404
+    if "{session}" in path:
+        assert (await assert_as_missing(other, "$session", ask))[0] == 404
+    else:
+        for query in [{}, {"filter.roomName": "$room"}, {"filter.participantIdentity": "$guest"}][: 3 if path.startswith("/v0") else 1]:
+            assert (await assert_as_missing(other, query, lambda names, query=query: ask(names, query=query)))[0] == 200
+
+
 async def try_without_a_token(run, other, path):
     """These endpoints know no project. The demo shows the default one to everybody."""
 
@@ -386,6 +413,8 @@ ENDPOINTS = {
     "{path}/{{resource}}": try_resources,
     "/agent": try_agent,
     **dict.fromkeys(["/settings/regions", "/regions/nearest", "/regions/token"], try_regions),
+    **dict.fromkeys(["/v0/projects/{project}/sessions", SESSION, "{SESSION}/participants", "{SESSION}/events"], try_history),
+    **{f"/api/project/{{project}}/sessions{rest}": try_history for rest in ("", "/", "/{session}")},
     **dict.fromkeys(["/", "/readyz", "/livez", "/demo", "/demo/", "/demo/console", "/demo/assets/{name}"], try_without_a_token),
     **dict.fromkeys(["/demo/api/cluster", "/demo/api/session", "/demo/api/kill"], try_without_a_token),
 }
@@ -398,6 +427,7 @@ async def everything(run):
     lists = [await run.twirp(1, *read) for read in reads]
     for method in "ListApiKeys", "ListProjectWebhooks", "ListAdminTokens", "ListAgentWorkers", "GetProject":
         lists.append(await rpc(run.cluster, method, token=run.admin_token))
+    lists.append(await rpc(run.cluster, "ListSessionEvents", {"session_id": run.own["session"]}, run.admin_token))
     assert {status for status, _ in lists} == {200, OK}
     return comparable(lists, {}), await run.read_records()
 
