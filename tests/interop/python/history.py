@@ -185,11 +185,11 @@ class History:
             if facts(shown) == facts(earlier):
                 return shown
 
-    async def has_usage(self, *sessions):
+    async def has_usage(self, *sessions, **other_figures):
         """Waits until the project's usage is the sum of these sessions, and returns it. Each session rounds its seconds."""
 
         async def check():
-            usage, expected = await self.cli("usage"), {name: sum(one[name] for one in sessions) for name in TOTALS}
+            usage, expected = await self.cli("usage"), {name: sum(one[name] for one in sessions) for name in TOTALS} | other_figures
             expected["connection_seconds"] = pytest.approx(expected["connection_seconds"], abs=len(sessions))
             assert (totals(usage), usage["sessions"]) == (expected, len(sessions)), (usage, expected)
             return usage
@@ -343,16 +343,24 @@ def report(what, stored, own):
     print(f"{what}: {stored} stored, {own:.10g} by the clients ({(stored - own) / max(own, 1):+.2%})")
 
 
+def expected_bytes(callers, may_lack=None):
+    """Returns what equals the callers' own bytes within 2 %. `may_lack` has the seconds that crashes may have cost an identity."""
+    expected = {}
+    for name, uncounted in ("bytes_in", 0), ("bytes_out", UNCOUNTED_BYTES):
+        least = sum(getattr(one, name) * (0.98 - (may_lack or {}).get(one.identity, 0) / one.seconds) for one in callers)
+        most = sum(getattr(one, name) + max(getattr(one, name) * 0.02, uncounted) for one in callers)
+        expected[name] = pytest.approx((least + most) / 2, abs=(most - least) / 2)
+    return expected
+
+
 def assert_bytes(shown, callers, may_lack=None):
-    """Each caller's bytes are within 2 % of its own count. `may_lack` has the seconds that crashes may have cost an identity."""
+    """Each caller has its `expected_bytes`, and the session has the sum of its stays."""
     by_sid = {one["sid"]: one for one in shown["participants"]}
     for caller in callers:
-        share = (may_lack or {}).get(caller.identity, 0) / caller.seconds
-        for name in "bytes_in", "bytes_out":
+        for name, expected in expected_bytes([caller], may_lack).items():
             stored, own = by_sid[caller.sid][name], getattr(caller, name)
             report(f"{name} of {caller.identity}", stored, own)
-            excess = max(own * 0.02, UNCOUNTED_BYTES if name == "bytes_out" else 0)
-            assert own * (0.98 - share) <= stored <= own + excess, (caller.identity, name, stored, own)
+            assert stored == expected, (caller.identity, name, stored, own)
     for name in "bytes_in", "bytes_out":
         assert shown["session"][name] == sum(one[name] for one in by_sid.values()), (name, shown)
 

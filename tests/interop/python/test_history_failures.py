@@ -20,6 +20,7 @@ from history import (
     assert_times,
     database,  # noqa: F401
     events_of,
+    expected_bytes,
     facts,
     hang_up,
     history_settings,
@@ -62,10 +63,11 @@ def assert_names_the_crash(shown):
     assert ["node 1" in gap["reason"] for gap in shown["gaps"]] == [True] and not shown["diagnosis"].startswith("good"), (shown["gaps"], shown["diagnosis"])
 
 
-async def all_show(history, nodes, shown):
+async def all_show(history, nodes, shown, **usage):
+    """After a crash, `usage` has the expected bytes. A node may have stored its usage later than its last statistics."""
     for node in nodes:
         await history.at(node).shows(shown["session"]["id"], lambda other: facts(other) == facts(shown))
-        await history.at(node).has_usage(shown["session"])
+        await history.at(node).has_usage(shown["session"], **usage)
 
 
 @POSTGRES_IS_LONG
@@ -90,7 +92,7 @@ def test_call_is_whole_after_a_kill_during_it_and_a_restart_of_all_nodes(databas
         for number in 2, 3:
             cluster.node(number).kill()
         await restart(cluster, 1, 2, 3)
-        await all_show(history, (1, 2, 3), shown)
+        await all_show(history, (1, 2, 3), shown, **expected_bytes(callers, {"anna": lost}))
 
     with storing(database, colocate=False) as cluster:
         play(room, scenario, Project(cluster))
@@ -117,7 +119,7 @@ def test_long_call_counts_once_through_a_kill_and_a_drain(database, room):  # no
         assert_seconds(shown["session"], callers)
         assert_bytes(shown, callers, {"anna": lost})
         assert_names_the_crash(shown)
-        await all_show(history, (1, 2, 3), shown)
+        await all_show(history, (1, 2, 3), shown, **expected_bytes(callers, {"anna": lost}))
 
     with storing(database, colocate=False) as cluster:
         play(room, scenario, Project(cluster))
@@ -141,10 +143,11 @@ def test_call_that_dies_with_all_nodes_counts_until_then(database, room):  # noq
         await run.api("DeleteRoom")
         shown = await history.ended(callers[0].session, callers)
         assert stays(shown) == [(caller.identity, caller.sid) for caller in callers]
-        assert_bytes(shown, callers, dict.fromkeys(("anna", "ben"), CRASH_LOSS))
+        lost = dict.fromkeys(("anna", "ben"), CRASH_LOSS)
+        assert_bytes(shown, callers, lost)
         own = sum(caller.seconds for caller in callers)
         assert own - 2 * CRASH_LOSS <= shown["session"]["connection_seconds"] <= own * 1.01 + 1, own
-        await all_show(history, (1, 2, 3), shown)
+        await all_show(history, (1, 2, 3), shown, **expected_bytes(callers, lost))
 
     with storing(database, colocate=False) as cluster:
         play(room, scenario, Project(cluster))
@@ -251,7 +254,8 @@ def test_call_across_three_regions_counts_once_through_the_loss_and_return_of_on
         for node in FRA, NYC, SIN:
             await history.at(node).lists([carl.session, local[0].session])
             await history.at(node).shows(carl.session, lambda other: facts(other) == facts(shown))
-            assert_seconds(await history.at(node).has_usage(shown["session"], earlier["session"]), callers + local)
+            usage = await history.at(node).has_usage(shown["session"], earlier["session"], **expected_bytes(callers + local, {"carl": lost}))
+            assert_seconds(usage, callers + local)
 
     with storing(database, regions=["fra", "nyc", "sin"]) as cluster:
         play(room, scenario, Project(cluster))
