@@ -218,7 +218,7 @@ def admin_types():
     """Builds the messages of admin.proto, because the tests have no `protoc`. Enums become numbers."""
     Field = descriptor_pb2.FieldDescriptorProto
     file = descriptor_pb2.FileDescriptorProto(name="admin.proto")
-    enums = dict.fromkeys(re.findall(r"^enum (\w+)", ADMIN_PROTO, re.MULTILINE), "int32")
+    enums = dict.fromkeys(re.findall(r"^ *enum (\w+)", ADMIN_PROTO, re.MULTILINE), "int32")
 
     def add(message, label, kind, name, number):
         field = message.field.add(name=name, number=int(number), label=Field.LABEL_REPEATED if label == "repeated" else Field.LABEL_OPTIONAL)
