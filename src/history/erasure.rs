@@ -11,7 +11,7 @@ use flotilla_model::operation::{Operation, OperationKind};
 use flotilla_model::sealed::Sealed;
 use flotilla_model::webhook::{Notice, QueuedEvent};
 
-use crate::row::{Kind, Row, storable};
+use crate::row::{Kind, Row, Session, encode, storable};
 
 /// What replaces a person in the name of a room.
 pub(crate) const BLANK: &str = "erased";
@@ -39,7 +39,7 @@ pub struct Erasures {
     /// Usually one. Two regions may each have created the first.
     keys: BTreeMap<Vec<u8>, hmac::Key>,
     ids: BTreeSet<String>,
-    /// By project, the sessions whose room has an erased person in its name.
+    /// By project, the sessions whose room has an erased person in its name or tags.
     named: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -112,7 +112,7 @@ impl Erasures {
         hashes.filter_map(|hash| subjects.get(&hash).copied()).max()
     }
 
-    /// Returns the sessions whose room has an erased person in its name, with their projects.
+    /// Returns the sessions whose room has an erased person in its name or tags, with their projects.
     pub(crate) fn named(&self) -> impl Iterator<Item = (&str, &str)> {
         (self.named.iter())
             .flat_map(|(project, all)| all.iter().map(move |sid| (project.as_str(), sid.as_str())))
@@ -139,16 +139,21 @@ impl Erasures {
         people
     }
 
-    /// Returns the name of a session's room without the erased people, if the session is [named](Self::named).
-    pub(crate) fn blanked(&self, session: &Row) -> Option<String> {
-        let is_named =
-            session.kind == Kind::SESSION && self.is_named(&session.project, &session.session);
-        let people =
-            is_named.then(|| self.people_in(&session.project, &session.name, session.at))?;
-        let name = (people.iter()).fold(session.name.clone(), |name, one| {
-            blank(&name, one).unwrap_or(name)
-        });
-        (name != session.name).then_some(name)
+    /// Returns a session's row without the erased people, if the session is [named](Self::named) and has any.
+    pub(crate) fn blanked(&self, session: &Row) -> Option<Row> {
+        if session.kind != Kind::SESSION || !self.is_named(&session.project, &session.session) {
+            return None;
+        }
+        let texts = texts_in(session).into_iter();
+        let people = texts.flat_map(|text| self.people_in(&session.project, &text, session.at));
+        people.fold(None, |blanked, identity| {
+            blank_session(blanked.as_ref().unwrap_or(session), &identity).or(blanked)
+        })
+    }
+
+    /// Returns the row that bars the uploads of an erased stay's session.
+    pub(crate) fn bar(&self, stay: &Row) -> Row {
+        stay.bar(self.person(&stay.project, &stay.name).unwrap_or(stay.at))
     }
 
     /// Whether a session is erased.
@@ -163,6 +168,27 @@ impl Erasures {
         row.kind == Kind::STAY && self.person(&row.project, &row.name) >= Some(row.at)
             || self.has_session(&row.project, &row.session)
     }
+}
+
+/// Returns the name and the tags of a session's room.
+fn texts_in(session: &Row) -> Vec<String> {
+    let tags = session.body::<Session>().unwrap_or_default().tags;
+    let tags = tags.into_iter().flat_map(<[String; 2]>::from);
+    tags.chain([session.name.clone()]).collect()
+}
+
+/// Returns a session's row with an identity [blanked](blank) in its room's name and tags, if they have it.
+pub(crate) fn blank_session(session: &Row, identity: &str) -> Option<Row> {
+    (texts_in(session).iter()).find_map(|text| blank(text, identity))?;
+    let without = |text: String| blank(&text, identity).unwrap_or(text);
+    let mut body: Session = session.body().unwrap_or_default();
+    let tags = std::mem::take(&mut body.tags).into_iter();
+    body.tags = (tags.map(|(key, value)| (without(key), without(value)))).collect();
+    Some(Row {
+        name: without(session.name.clone()),
+        body: encode(&body),
+        ..session.clone()
+    })
 }
 
 /// Returns `text` with [`BLANK`] in the place of an identity, or of the number in a SIP caller's. Returns `None`

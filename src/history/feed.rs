@@ -98,7 +98,14 @@ impl Recorder {
     /// Begins at `state`, which the log has had `at`. The next change has the revision after `after`.
     /// The first rows describe all that runs, in case no voter has recorded it.
     #[must_use]
-    pub fn new(origin: Origin, state: &State, after: Revision, at: u64) -> Self {
+    pub fn new(mut origin: Origin, state: &State, after: Revision, at: u64) -> Self {
+        // The log's last entries are applied only after an election, so the outage may have begun later than it seemed.
+        let present = (state.rooms.values()).flat_map(|room| room.participants.values());
+        let joins = present.map(|one| one.joined_at.0);
+        let last_join = joins
+            .filter(|at| origin.outage.contains(at) && *at < origin.started_at)
+            .max();
+        origin.outage.start = last_join.unwrap_or(origin.outage.start);
         let rooms = state.rooms.values();
         let mut recorder = Self {
             rooms: (rooms.map(|room| (room.name.clone(), Open::of(room)))).collect(),

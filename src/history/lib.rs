@@ -4,13 +4,14 @@
 //! Raft's change feed ─► feed ────┐                   ┌─► other voters, or PostgreSQL
 //! the shards' samples ─► measure ┴─► queue ─► store ─┴─► read ─► call, usage, gap
 //! ```
-//! Only [`store`] does I/O. The node's `history` module runs the tasks. See `docs/adr/history.md`.
+//! [`insight`] adds what agents upload. Only [`store`] does I/O. The node's `history` module runs the tasks. See `docs/adr/history.md`.
 
 pub mod call;
 pub mod erasure;
 pub mod feed;
 pub mod gap;
 pub mod hops;
+pub mod insight;
 pub mod measure;
 pub mod queue;
 pub mod read;

@@ -27,8 +27,14 @@ pub enum ReadError {
     #[error("history is unavailable: {0}")]
     Unavailable(String),
     /// No region that answers has the session.
-    #[error("session {0:?} is not in the history")]
+    #[error("session {0:?} is not in the history{hint}", hint = if .0.starts_with("RM_") { "" } else { "; a session's id is a room's sid, which begins with RM_" })]
     NotFound(String),
+    /// The project stores no uploads, and the session has none.
+    #[error("this project stores no uploads of agents: turn on its user data recording")]
+    NoUploads,
+    /// The session lacks the file.
+    #[error("the session has no such recording")]
+    NoFile,
     /// The request is wrong.
     #[error("{0}")]
     Invalid(String),
@@ -88,6 +94,14 @@ pub enum List {
     Participants,
     /// A session's events.
     Events,
+    /// A session's transcript.
+    Transcript,
+    /// The spans of its agents.
+    Spans,
+    /// Their log records.
+    Logs,
+    /// Their metric points.
+    Metrics,
 }
 
 impl List {
@@ -96,10 +110,14 @@ impl List {
             Self::Sessions => 's',
             Self::Participants => 'p',
             Self::Events => 'e',
+            Self::Transcript => 'c',
+            Self::Spans => 't',
+            Self::Logs => 'l',
+            Self::Metrics => 'm',
         }
     }
 
-    fn cursor(self, (at, key): &(u64, String)) -> String {
+    pub(crate) fn cursor(self, (at, key): &(u64, String)) -> String {
         format!("{}{at}.{key}", self.letter())
     }
 
@@ -359,7 +377,7 @@ impl<S: Source> Reader<S> {
         Ok(Rows::from_iter(reply.rows).into_vec())
     }
 
-    /// Counts the sessions of an identity, and returns those whose room has it in its name.
+    /// Counts the sessions of an identity, and returns those whose room has it in its name or tags.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -384,7 +402,7 @@ impl<S: Source> Reader<S> {
                 .rows
                 .into_iter();
             named.extend(
-                rows.filter(|row| crate::erasure::blank(&row.name, identity).is_some())
+                rows.filter(|row| crate::erasure::blank_session(row, identity).is_some())
                     .map(|row| row.session),
             );
         }

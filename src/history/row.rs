@@ -13,7 +13,7 @@ use minicbor::{Decode, Encode};
 const NAME_BYTES_MAX: usize = 2_048;
 
 /// What a row describes. It is no enum, because a node also copies the kinds of later releases.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Debug, Default)]
 #[cbor(transparent)]
 pub struct Kind(pub u8);
 
@@ -30,18 +30,37 @@ impl Kind {
     pub const EVENT: Self = Self(5);
     /// A period whose rows were evicted. The name has the reason.
     pub const GAP: Self = Self(6);
-    /// The first of the kinds that outlast the retention and all erasures.
-    pub(crate) const LASTING: Self = Self::GAP;
     /// The times of a stay or the start of a session, without any name. The name is the kind of participant.
     pub const METER: Self = Self(7);
-    /// The first of the kinds that all regions store.
-    pub(crate) const SHARED: Self = Self::METER;
     /// One writer's sum for a project, a day and a kind of participant. The body is an [`Amount`].
     pub const USAGE: Self = Self(8);
     /// The time until which a region has summed its meters up in usage rows. The body has the keys of its open ones.
     pub const SEALED: Self = Self(9);
     /// The changes of the Raft log that one voter has recorded without a break. The body is a [`Coverage`].
     pub const COVERAGE: Self = Self(10);
+    /// A [`FILE`](Self::FILE) in the default store, with its key and body. The name is its session. It ends with the object.
+    pub const OBJECT: Self = Self(11);
+    /// A person of the session is erased. No store keeps the session's rows of any higher kind.
+    pub const BARRED: Self = Self(15);
+    /// The spans of one request of an agent. See [`crate::insight::batch`], also for the next three.
+    pub const SPANS: Self = Self(16);
+    /// Its log records.
+    pub const LOGS: Self = Self(17);
+    /// Its metric points.
+    pub const METRICS: Self = Self(18);
+    /// Its chat items.
+    pub const CHAT: Self = Self(19);
+    /// A file of an agent's recording. The body is a [`crate::insight::file::File`].
+    pub const FILE: Self = Self(20);
+    /// A part of such a file.
+    pub const CHUNK: Self = Self(21);
+    /// The turns of the job that is its key. The name is the agent's. It is open while the body lacks some.
+    pub const TURNS: Self = Self(22);
+
+    /// Whether it outlasts the retention and all erasures.
+    pub(crate) fn is_lasting(self) -> bool {
+        (Self::GAP..=Self::COVERAGE).contains(&self)
+    }
 }
 
 /// What identifies a row: its session, its kind and its key.
@@ -107,6 +126,19 @@ impl Row {
     /// Returns the participant's sid at the beginning of the key.
     pub(crate) fn sid(&self) -> &str {
         self.key.split('/').next().unwrap_or_default()
+    }
+
+    /// Returns the row that bars the uploads of this stay's session, for an erasure at `at`.
+    pub(crate) fn bar(&self, at: u64) -> Self {
+        Self {
+            session: self.session.clone(),
+            kind: Kind::BARRED,
+            version: at,
+            project: self.project.clone(),
+            at,
+            ended_at: Some(at),
+            ..Self::default()
+        }
     }
 
     /// Returns this row with an end that the log has not reported.

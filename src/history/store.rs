@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::TryStreamExt as _;
 use minicbor::{Decode, Encode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use sqlx::any::{AnyArguments, AnyPoolOptions, AnyRow};
@@ -14,15 +15,17 @@ use sqlx::migrate::{Migration, MigrationType, Migrator};
 use sqlx::{Any, AnyPool, Arguments as _, AssertSqlSafe, Executor, Row as _, SqlSafeStr as _};
 use tokio::sync::{Mutex, OnceCell, watch};
 
-use crate::erasure::{Erasures, blank};
+use crate::erasure::{Erasures, blank_session};
 use crate::row::{Kind, Row, Rows};
 use crate::time::END;
 
 mod erase;
 mod select;
 mod upkeep;
+mod uploads;
 
 pub use select::{Filter, ROWS_MAX, Select};
+pub use uploads::JOBS_MAX;
 
 /// The reason of the gap that an eviction leaves.
 pub(crate) const EVICTED: &str = "sessions were evicted at history.max_disk_mb";
@@ -35,6 +38,10 @@ const COLUMNS: &str =
 const STATEMENT_ROWS_MAX: usize = 64;
 /// Maximum number of rows in one offer. A visit takes up to 20 kB, and usually 2.
 const OFFER_ROWS_MAX: u64 = 512;
+/// An offer ends with the row that fills this.
+const OFFER_BYTES_MAX: usize = 2 << 20;
+/// The same for the answer to a query for uploads.
+pub(crate) const REPLY_BYTES_MAX: usize = 24 << 20;
 /// Time to wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -57,7 +64,7 @@ type Result<T> = std::result::Result<T, StoreError>;
 /// The rows of one store after a cursor.
 #[derive(Clone, Encode, Decode, Debug)]
 pub struct Offer {
-    /// The id of the store that has them.
+    /// The id of the store that has them. Without one, the rows come ahead of their turn, and move no cursor.
     #[n(0)]
     pub source: String,
     /// The cursor that the sink must have. With a later one than it can have, the offer only asks for its cursor.
@@ -278,6 +285,22 @@ impl Store {
         Ok(self.query(sql).fetch_all(&self.pool).await?)
     }
 
+    /// Fetches rows until they take `bytes_max`, and returns whether that has ended the query.
+    async fn fetch_within(&self, sql: Sql, bytes_max: usize) -> Result<(Vec<AnyRow>, bool)> {
+        self.prepare().await?;
+        let mut found = self.query(sql).fetch(&self.pool);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && let Some(row) = found.try_next().await?
+        {
+            bytes += size_of::<Row>() + row.try_get::<&[u8], _>(11)?.len();
+            bytes += row.try_get::<&[u8], _>(12).map_or(0, <[u8]>::len);
+            rows.push(row);
+        }
+        Ok((rows, bytes >= bytes_max))
+    }
+
     async fn fetch_rows(&self, sql: Sql) -> Result<Vec<Row>> {
         self.fetch(sql).await?.iter().map(decode).collect()
     }
@@ -318,16 +341,22 @@ impl Store {
                 .iter_mut()
                 .filter(|row| row.kind == Kind::SESSION && row.session == stay.session)
             {
-                if let Some(name) = blank(&row.name, &stay.name) {
-                    row.to_mut().name = name;
+                if let Some(blanked) = blank_session(row, &stay.name) {
+                    *row = Cow::Owned(blanked);
                 }
             }
         }
         for row in &mut rows {
-            if let Some(name) = erasures.blanked(row) {
-                row.to_mut().name = name;
+            if let Some(blanked) = erasures.blanked(row) {
+                *row = Cow::Owned(blanked);
             }
         }
+        if !late.is_empty() {
+            let bars = late.iter().map(|stay| erasures.bar(stay));
+            let all = Rows::from_iter(rows.into_iter().map(Cow::into_owned).chain(bars));
+            rows = all.into_vec().into_iter().map(Cow::Owned).collect();
+        }
+        self.drop_barred(&mut rows).await?;
         let mut rest = &rows[..];
         let mut transaction = self.pool.begin().await?;
         let mut changed = 0;
@@ -337,12 +366,24 @@ impl Store {
             *next += part.len() as u64;
             changed += upsert.execute(&mut *transaction).await?.rows_affected();
         }
+        let mut has_barred = false;
+        for bar in rows.iter().filter(|row| row.kind == Kind::BARRED) {
+            let sql = Sql::new("DELETE FROM records WHERE session = ? AND +kind > 15");
+            let deleted = self
+                .query(sql.text(&bar.session))
+                .execute(&mut *transaction);
+            has_barred |= deleted.await?.rows_affected() > 0;
+        }
         if let Some(sql) = also {
             self.query(sql).execute(&mut *transaction).await?;
         }
         transaction.commit().await?;
         if changed > 0 {
             self.written.send_replace(*next - 1);
+        }
+        if has_barred && self.is_local {
+            // Another region's bar may come after this node has rewritten its files.
+            (self.pool.execute("PRAGMA wal_checkpoint(TRUNCATE)")).await?;
         }
         drop(next);
         for stay in &late {
@@ -358,7 +399,7 @@ impl Store {
     }
 
     /// Returns the rows after a sink's cursor, or without one an offer that asks for it. Another region
-    /// gets `only_shared` kinds.
+    /// gets `only_shared` kinds: those of the usage, and the bars.
     ///
     /// # Errors
     /// The store has failed.
@@ -374,19 +415,17 @@ impl Store {
             return Ok(offer);
         };
         let last = *self.written.borrow();
+        let sql = Sql::rows(true).and(", seq FROM records WHERE seq > ? AND seq <= ?");
         // The plus keeps SQLite from the index by kind.
-        let sql = Sql::rows(true).and(
-            ", seq FROM records WHERE seq > ? AND seq <= ? AND +kind >= ? ORDER BY seq LIMIT ?",
-        );
-        let first_kind = if only_shared { Kind::SHARED.0 } else { 0 };
-        let found = self.fetch(
-            sql.number(after)
-                .number(last)
-                .number(first_kind.into())
-                .number(OFFER_ROWS_MAX),
-        );
-        let found = found.await?;
-        offer.is_last = (found.len() as u64) < OFFER_ROWS_MAX;
+        let sql = sql.and(if only_shared {
+            " AND +kind IN (7, 8, 9, 10, 15)"
+        } else {
+            ""
+        });
+        let sql = sql.and(" ORDER BY seq LIMIT ?").number(after).number(last);
+        let found = self.fetch_within(sql.number(OFFER_ROWS_MAX), OFFER_BYTES_MAX);
+        let (found, is_full) = found.await?;
+        offer.is_last = !is_full && (found.len() as u64) < OFFER_ROWS_MAX;
         offer.until = match found.last() {
             Some(row) if !offer.is_last => number(row, 13)?,
             _ => last.max(after),
@@ -400,6 +439,10 @@ impl Store {
     /// # Errors
     /// The store has failed.
     pub async fn accept(&self, offer: Offer, erasures: &Erasures) -> Result<u64> {
+        if offer.source.is_empty() {
+            let rows = Rows::from_iter(offer.rows).into_vec();
+            return self.write(&rows, erasures).await.map(|()| 0);
+        }
         let sql = Sql::new("SELECT seq FROM cursors WHERE source = ?").text(&offer.source);
         let cursor = self.fetch_number(sql).await?.unwrap_or(0);
         if cursor < offer.after || cursor >= offer.until {

@@ -26,6 +26,7 @@ mod calls;
 mod copies;
 mod erasures;
 mod formats;
+mod insights;
 mod usage;
 
 /// The start of 9 January 2027.
@@ -63,6 +64,9 @@ on_both_engines! {
     erasures::an_erasure_takes_a_person_and_spares_the_others,
     erasures::late_rows_of_an_erased_person_are_not_stored,
     formats::the_rows_of_the_first_schema_are_read,
+    insights::each_pause_is_split_into_its_causes,
+    insights::repeated_and_overlapping_requests_on_any_node_show_once,
+    insights::an_erasure_takes_the_uploads_of_her_sessions_and_bars_later_ones,
     usage::usage_is_the_same_after_sealing_expiry_and_a_restore,
     usage::a_stay_that_changes_its_region_counts_once,
     usage::regions_and_returning_voters_count_nothing_twice_after_a_seal,

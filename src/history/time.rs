@@ -29,6 +29,13 @@ pub fn format(at: u64) -> String {
     utc(at).to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
+/// Formats microseconds since 1970 in the same way.
+#[must_use]
+pub fn format_micros(at: u64) -> String {
+    let time = DateTime::from_timestamp_micros(at.min(END).cast_signed());
+    (time.unwrap_or_default()).to_rfc3339_opts(SecondsFormat::AutoSi, true)
+}
+
 /// Formats a day, such as `2027-01-31`.
 #[must_use]
 pub fn format_day(at: u64) -> String {

@@ -38,6 +38,7 @@ mod agent;
 mod body;
 mod deflate;
 mod demo;
+mod files;
 mod forwarder;
 pub mod health;
 mod holders;
@@ -53,6 +54,7 @@ mod serve;
 mod sessions;
 mod target;
 mod twirp;
+mod uploads;
 pub mod webhooks;
 mod whip;
 
@@ -197,6 +199,8 @@ pub fn router(shared: Arc<Shared>) -> Router {
         .merge(rtc::routes())
         .merge(regions::routes())
         .merge(sessions::routes())
+        .merge(uploads::routes())
+        .merge(files::routes(shared.history.clone()))
         .merge(twirp::routes())
         // HAProxy's and Apache's checks can be `OPTIONS *`, which the CORS layer answers.
         .fallback(not_found)

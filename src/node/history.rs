@@ -1,7 +1,7 @@
 //! Runs the history of calls on its own thread: records the log, writes the local store, and answers queries.
 //!
-//! [`copy`] passes rows to the other stores, [`upkeep`] bounds them, and [`erase`] carries out erasures. No other
-//! task ever waits for one of these. The decisions are in [`flotilla_history`].
+//! [`copy`] passes rows to the other stores, [`upkeep`] bounds them, and [`erase`] carries out erasures. No call
+//! ever waits for one of these. [`uploads`] and [`files`] take what agents upload. The decisions are in [`flotilla_history`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,11 +32,15 @@ use crate::telemetry::Metrics;
 
 mod copy;
 mod erase;
+mod files;
 mod query;
 mod upkeep;
+mod uploads;
 
 pub use copy::MESSAGE_BYTES_MAX;
+pub use files::{FILES_PATH, PIECE_BYTES};
 pub use query::Reader;
+pub use uploads::UploadError;
 
 /// How long rows gather for one transaction, and for one offer. A lower value costs CPU time.
 const BATCH_TIME: Duration = Duration::from_secs(1);
@@ -65,7 +69,9 @@ pub struct Parts {
     pub remote: Remote,
     /// The statistics in memory, which an erasure also clears.
     pub stats: Stats,
-    /// Opens the keys of erasures.
+    /// The default store, for the audio of agents.
+    pub objects: Option<Arc<dyn object_store::ObjectStore>>,
+    /// Opens the keys of erasures, and seals the addresses of files.
     pub cipher: Cipher,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
@@ -98,6 +104,7 @@ pub struct Inner {
     /// The tasks write it, and queries and the admin service read it.
     progress: Mutex<Progress>,
     erasures: Mutex<erase::Opened>,
+    uploads: Mutex<uploads::Uploads>,
 }
 
 #[derive(Default)]
@@ -144,6 +151,7 @@ impl History {
             is_stopping: Notify::new(),
             progress: Mutex::default(),
             erasures: Mutex::default(),
+            uploads: Mutex::default(),
             parts,
         })))
     }
@@ -183,7 +191,7 @@ impl History {
                 }
                 let keep = async {
                     if self.is_on() {
-                        _ = tokio::join!(self.copy(), self.upkeep())
+                        _ = tokio::join!(self.copy(), self.upkeep(), self.close_turns())
                     }
                 };
                 tokio::join!(self.erase(), keep);

@@ -48,6 +48,7 @@ mod store;
 
 use output::Output;
 use spool::{Job, Spool};
+pub(crate) use store::{default_store, describe, unless_absent};
 
 /// Minimum time between two searches for new recordings, and between two attempts to commit.
 const INTERVAL: Duration = Duration::from_millis(50);

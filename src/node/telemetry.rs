@@ -248,7 +248,9 @@ metrics! {
         pub history_rows_refused: IntCounter =
             counter("flotilla_history_rows_refused_total", "Rows that the history has lost because its queue was full");
         pub history_sessions_evicted: IntCounter =
-            counter("flotilla_history_sessions_evicted_total", "Sessions that this node has deleted at `history.max_disk_mb`");
+            counter("flotilla_history_sessions_evicted_total", "Sessions that this node has deleted, or whose audio it has, at `history.max_disk_mb`");
+        pub agent_uploads: Counters =
+            counters("flotilla_agent_uploads_total", "Requests of agents with spans, logs, metrics or a recording: stored, refused or unavailable", &["result"]);
         pub links_detoured: IntGauge = gauge("flotilla_links_detoured", "Nodes reached over a detour because the direct link is down");
         pub region_links_detoured: IntGauge = gauge("flotilla_region_links_detoured", "Nodes in other regions reached over a detour");
         pub region_records_imported: IntCounter =

@@ -28,6 +28,8 @@ use crate::config::SessionConfig;
 use crate::convert::{self, job_in_room, nanos};
 use crate::token::{self, Claims, VideoGrant};
 
+mod job_token;
+
 /// Lifetime of an agent's token in seconds, the same as in LiveKit.
 const TOKEN_LIFETIME_S: u64 = 3600;
 /// An agent worker's load is written to the Raft log only if it changed by at least this many
@@ -121,6 +123,8 @@ pub struct WorkerSession {
     released: BTreeSet<JobId>,
     /// Unanswered offers for `simulate_job`. Such jobs have no dispatch, and are not replicated.
     simulated: VecDeque<proto::Job>,
+    /// The last of those jobs that the worker has accepted.
+    accepted_simulations: VecDeque<JobId>,
     /// Number of `simulate_job` requests so far.
     simulations: u64,
 }
@@ -176,6 +180,7 @@ impl WorkerSession {
             joined: BTreeSet::new(),
             released: BTreeSet::new(),
             simulated: VecDeque::new(),
+            accepted_simulations: VecDeque::new(),
             simulations: 0,
         })
     }
@@ -272,16 +277,46 @@ impl WorkerSession {
             }
             Some(Incoming::SimulateJob(request)) => Some(self.simulate(now, request)),
             Some(Incoming::CreateJobToken(request)) => {
-                let refusal = proto::CreateJobTokenResponse {
-                    request_id: request.request_id,
-                    error: "this server does not sign tokens for jobs".to_owned(),
-                    ..Default::default()
-                };
-                Some(Step::Send(Box::new(Message::CreateJobToken(refusal))))
+                let mut response = (self.job_token(now, state, &request)).unwrap_or_else(|error| {
+                    proto::CreateJobTokenResponse {
+                        error,
+                        ..Default::default()
+                    }
+                });
+                response.request_id = request.request_id;
+                Some(Step::Send(Box::new(Message::CreateJobToken(response))))
             }
             Some(Incoming::Register(_)) | None => Some(Step::Discard("unsupported")),
         };
         step.into_iter().collect()
+    }
+
+    /// Signs a token for one of the worker's jobs, with the worker's key. That keeps it within the project.
+    fn job_token(
+        &self,
+        now: UnixMillis,
+        state: &State,
+        request: &proto::CreateJobTokenRequest,
+    ) -> Result<proto::CreateJobTokenResponse, String> {
+        let id = JobId(request.job_id.clone());
+        // A worker has a new id after it reconnects, and Node's framework does not name its jobs then.
+        let is_own = |JobView { job, .. }: JobView<'_>| match &job.phase {
+            JobPhase::Offered(worker) | JobPhase::Running(worker) => *worker == self.id,
+            JobPhase::Detached(_) => job.pool == self.pool,
+            JobPhase::Pending | JobPhase::Succeeded | JobPhase::Failed(_) => false,
+        };
+        if !state.job(&id).is_some_and(is_own) && !self.accepted_simulations.contains(&id) {
+            return Err("the job does not run on this worker".to_owned());
+        }
+        let claims = job_token::claims(now, &id, &request.claims)?;
+        let secret = (self.config.keys.secret_of(&self.claims))
+            .ok_or("the worker's API key is no longer valid")?;
+        Ok(proto::CreateJobTokenResponse {
+            expires_at: claims.exp.unwrap_or_default().cast_signed(),
+            token: token::create(claims, &self.claims.iss, &secret)
+                .map_err(|error| error.to_string())?,
+            ..Default::default()
+        })
     }
 
     /// Returns the step that follows once `reply` is sent. Until the log records an assignment as
@@ -421,6 +456,8 @@ impl WorkerSession {
 
     /// Marks a job as running on this worker. LiveKit does so already in the offer.
     fn as_running(&self, mut job: proto::Job) -> proto::Job {
+        job.enable_recording = self.config.records_agents(&self.claims.project);
+        job.enable_redaction = self.config.user_data_redaction;
         let state = job.state.get_or_insert_default();
         state.set_status(proto::JobStatus::JsRunning);
         state.worker_id = self.id.to_string();
@@ -447,6 +484,8 @@ impl WorkerSession {
             if !accepts {
                 return None;
             }
+            self.accepted_simulations.truncate(SIMULATED_MAX - 1);
+            self.accepted_simulations.push_front(id);
             return self.assignment(now, (job, 1), answer).map(Step::Send);
         }
         let offered = state
@@ -590,31 +629,58 @@ mod tests {
     }
 
     #[test]
-    fn request_for_a_job_token_gets_an_error() {
+    fn only_the_worker_of_a_job_gets_its_token_and_only_with_a_valid_key() {
+        let mut state = State::default();
+        for command in [
+            Command::PutNode(node(1)),
+            add_worker("w1", &node(1)),
+            dispatch("r"),
+        ] {
+            assert!(apply(&mut state, 1, command));
+        }
+        let offered = jobs(&state).remove(0);
+        let job = offered.id();
+        let accepted = report("w1", &offered, JobUpdate::Accepted("agent".into()));
+        assert!(apply(&mut state, 2, accepted));
+        let config = Arc::new(crate::fixture::config());
+        let (key, secret) = config.keys.pairs()[0].clone();
+        let now = UnixMillis(1_000_000);
+        let token = token::create(Claims::valid_for(now, 60), &key, &secret).expect("is signed");
+        let claims = token::verify(&token, &config.keys, now).expect("is valid");
         let from_worker = |message| proto::WorkerMessage {
             message: Some(message),
         };
-        let first = from_worker(Incoming::Register(Default::default()));
-        let mut session = WorkerSession::register(
-            "w1".into(),
-            &Claims::default(),
-            Arc::new(crate::fixture::config()),
-            first,
-        )
-        .expect("a valid registration");
-        let request = from_worker(Incoming::CreateJobToken(proto::CreateJobTokenRequest {
-            request_id: "7".into(),
-            ..Default::default()
-        }));
-        let steps = session.handle(UnixMillis(1), &State::default(), request);
-        let [Step::Send(reply)] = &steps[..] else {
-            panic!("{steps:?}");
+        let ask = |worker: &str, job: &str| {
+            let first = from_worker(Incoming::Register(Default::default()));
+            let mut session =
+                WorkerSession::register(worker.into(), &claims, config.clone(), first)
+                    .expect("is valid");
+            let request = from_worker(Incoming::CreateJobToken(proto::CreateJobTokenRequest {
+                request_id: "7".into(),
+                job_id: job.into(),
+                claims: r#"{"observability":{"write":true}}"#.into(),
+            }));
+            match session.handle(now, &state, request).pop() {
+                Some(Step::Send(reply)) => match *reply {
+                    Message::CreateJobToken(reply) => reply,
+                    other => panic!("{other:?}"),
+                },
+                other => panic!("{other:?}"),
+            }
         };
-        let Message::CreateJobToken(reply) = &**reply else {
-            panic!("{reply:?}");
-        };
-        assert_eq!((&*reply.request_id, &*reply.token), ("7", ""));
-        assert!(!reply.error.is_empty());
+        let given = ask("w1", job.as_str());
+        assert_eq!(
+            (&*given.request_id, &*given.error, given.expires_at),
+            ("7", "", 1_600)
+        );
+        let verified = token::verify(&given.token, &config.keys, now).expect("is valid");
+        assert_eq!((&verified.job, &verified.iss), (&job.0, &key));
+        let mut refused = vec![ask("w2", job.as_str()), ask("w1", "AJ_absent")];
+        config.keys.replace(Vec::new());
+        refused.push(ask("w1", job.as_str()));
+        for reply in refused {
+            assert!(reply.token.is_empty() && !reply.error.is_empty() && reply.request_id == "7");
+        }
     }
 
     #[test]

@@ -287,6 +287,10 @@ pub struct SessionConfig {
     pub room_defaults: RoomOptions,
     /// Whether the server API may unmute tracks.
     pub remote_unmute: bool,
+    /// The value of `agents.enable_user_data_recording`. See [`Self::records_agents`].
+    pub user_data_recording: bool,
+    /// The value of `agents.enable_user_data_redaction`.
+    pub user_data_redaction: bool,
     /// Settings of the Ingress API.
     pub ingress: IngressConfig,
     /// Whether LiveKit's workers can connect: the node has `worker_bus` or `redis`.
@@ -389,6 +393,8 @@ impl SessionConfig {
                 sync_streams: false,
             },
             remote_unmute: false,
+            user_data_recording: false,
+            user_data_redaction: false,
             ingress: IngressConfig::default(),
             has_bus: false,
             recording: RecordingConfig::default(),

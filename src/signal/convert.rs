@@ -231,7 +231,7 @@ pub fn server_info(config: &SessionConfig) -> proto::ServerInfo {
         region: config.region.clone(),
         node_id: NodeId::livekit(config.node),
         debug_info: config.debug_info.clone(),
-        agent_protocol: 1,
+        agent_protocol: 2,
     }
 }
 

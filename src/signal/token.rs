@@ -171,6 +171,9 @@ pub struct Claims {
         skip_serializing_if = "Option::is_none"
     )]
     pub permitted_at_ms: Option<u64>,
+    /// The job that has asked for the token. Such a token reads no history.
+    #[serde(rename = "flotillaJob", skip_serializing_if = "String::is_empty")]
+    pub job: String,
     /// The key and secret that have signed the token. It is no claim: only a verification sets it.
     #[serde(skip)]
     pub signer: Fingerprint,
@@ -441,7 +444,13 @@ impl<'a> Parts<'a> {
     }
 
     fn claims(&self) -> Result<Claims, TokenError> {
-        let mut payload: Value = parse_part(self.payload)?;
+        Claims::from_json(parse_part(self.payload)?)
+    }
+}
+
+impl Claims {
+    /// Reads claims as leniently as LiveKit does.
+    pub(crate) fn from_json(mut payload: Value) -> Result<Self, TokenError> {
         // Nodes of 0.2.0 gave such tokens to publish-only connections. No revocation of their owner reaches them.
         if payload.get("flotillaOwner").is_some() {
             return Err(TokenError::Revoked);

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use sqlx::Row as _;
 
 use super::{Result, Sql, Store, StoreError, number};
-use crate::erasure::{Erasures, Traces, blank};
-use crate::row::{Kind, Row, storable};
+use crate::erasure::{Erasures, Traces, blank_session};
+use crate::row::{Kind, Row, Rows, storable};
 
 /// Number of identities that one query returns.
 const NAMES_MAX: u64 = 5_000;
@@ -92,11 +92,14 @@ impl Store {
     /// The store has failed. A further call finds the rest.
     pub async fn erase(&self, erasures: &Erasures, found: &Traces, scope: &str) -> Result<()> {
         for row in &found.rows {
-            if let Some(name) = erasures.blanked(row) {
-                self.rename(&row.session, &name).await?;
+            if let Some(blanked) = erasures.blanked(row) {
+                self.rename(blanked).await?;
             }
         }
-        for stay in found.rows.iter().filter(|row| row.kind == Kind::STAY) {
+        let stays = || found.rows.iter().filter(|row| row.kind == Kind::STAY);
+        let bars = Rows::from_iter(stays().map(|stay| erasures.bar(stay)));
+        self.write(&bars.into_vec(), erasures).await?;
+        for stay in stays() {
             self.erase_stay(stay).await?;
         }
         for (project, session) in erasures.sessions() {
@@ -113,12 +116,16 @@ impl Store {
         Ok(())
     }
 
-    async fn rename(&self, session: &str, name: &str) -> Result<()> {
-        let sql = Sql::new("UPDATE records SET name = ? WHERE session = ? AND +kind = 1");
-        self.execute(sql.text(name).text(session)).await.map(drop)
+    /// Replaces the name and the body of a session's row, whatever its version.
+    async fn rename(&self, row: Row) -> Result<()> {
+        let sql = Sql::new(
+            "UPDATE records SET name = ?, body = ? WHERE session = ? AND +kind = 1 AND key = ?",
+        );
+        let sql = sql.text(&row.name).bind(row.body).text(&row.session);
+        self.execute(sql.text(&row.key)).await.map(drop)
     }
 
-    /// Blanks a stay's identity in the name of its room, and deletes its rows.
+    /// Blanks a stay's identity in the name and the tags of its room, and deletes its rows.
     pub(super) async fn erase_stay(
         &self,
         Row {
@@ -128,11 +135,10 @@ impl Store {
             ..
         }: &Row,
     ) -> Result<()> {
-        let names =
-            Sql::new("SELECT name FROM records WHERE session = ? AND +kind = 1").text(session);
-        for row in self.fetch(names).await? {
-            if let Some(name) = blank(&row.try_get::<String, _>(0)?, identity) {
-                self.rename(session, &name).await?;
+        let rooms = Sql::rows(false).and("FROM records WHERE session = ? AND +kind = 1");
+        for row in self.fetch_rows(rooms.text(session)).await? {
+            if let Some(blanked) = blank_session(&row, identity) {
+                self.rename(blanked).await?;
             }
         }
         let sql = Sql::new(

@@ -82,6 +82,19 @@ pub enum Select {
     /// The rows from which the usage of all projects follows, in the order of their ids.
     #[n(5)]
     Backup,
+    /// The rows of these sessions and kinds with their detail, if need be from one key up to another.
+    #[n(6)]
+    Uploads(
+        #[n(0)] Vec<String>,
+        #[n(1)] Vec<Kind>,
+        #[n(2)] Option<[String; 2]>,
+    ),
+    /// Any one row that an agent has uploaded for these sessions.
+    #[n(7)]
+    FirstUpload(#[n(0)] Vec<String>),
+    /// The turns of one agent or of all, from one time until another.
+    #[n(8)]
+    Turns(#[n(0)] Option<String>, #[n(1)] u64, #[n(2)] u64),
 }
 
 impl Store {
@@ -125,8 +138,17 @@ impl Store {
                     .await
             }
             Select::Backup => {
-                let sql = "FROM records WHERE session = '' AND kind >= 7 ORDER BY kind, key";
+                let sql =
+                    "FROM records WHERE session = '' AND kind BETWEEN 7 AND 10 ORDER BY kind, key";
                 self.fetch_rows(Sql::rows(true).and(sql)).await
+            }
+            Select::Uploads(sessions, kinds, keys) => {
+                self.uploads(project, (sessions, kinds), keys.as_ref())
+                    .await
+            }
+            Select::FirstUpload(sessions) => self.first_upload(project, sessions).await,
+            Select::Turns(agent, from, until) => {
+                self.turns(project, agent.as_deref(), [*from, *until]).await
             }
             Select::Usage {
                 from,

@@ -37,11 +37,11 @@ impl Store {
     /// # Errors
     /// The store has failed.
     pub async fn expire(&self, now: u64, retention_ms: u64) -> Result<()> {
-        for kind in 1..=Kind::COVERAGE.0 {
-            let kept_ms = if Kind(kind) < Kind::LASTING {
-                retention_ms
-            } else {
+        for kind in 1..=Kind::TURNS.0 {
+            let kept_ms = if Kind(kind).is_lasting() {
                 KEPT_MS
+            } else {
+                retention_ms
             };
             let before = now.saturating_sub(kept_ms);
             (self.delete(|sql| {
@@ -157,19 +157,28 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes the oldest sessions of the project with the most stays, until a local store takes at most
-    /// `bytes_max`. Returns their number.
+    /// Deletes the oldest audio of the largest project, and then its oldest sessions, until a local store takes at
+    /// most `bytes_max`. Returns the number of those sessions.
     ///
     /// # Errors
     /// The store has failed.
     pub async fn evict(&self, bytes_max: u64) -> Result<u64> {
         let mut count = 0;
         while self.size().await? > bytes_max {
-            let projects = "SELECT project FROM (SELECT project FROM records WHERE kind = 2 \
-                            UNION ALL SELECT project FROM records WHERE kind = 1) GROUP BY 1 ORDER BY count(*) DESC";
+            // A session or a stay stands for its other rows, which take about 2 kB.
+            let projects = "SELECT project FROM (SELECT project, 2000 AS size FROM records WHERE kind = 2 \
+                            UNION ALL SELECT project, 2000 FROM records WHERE kind = 1 \
+                            UNION ALL SELECT project, bytes_in + 200 FROM records WHERE kind >= 16) GROUP BY 1 ORDER BY sum(size) DESC";
             let before = count;
             for project in self.fetch(Sql::new(projects)).await? {
-                count += self.evict_day(project.try_get(0)?, bytes_max).await?;
+                let project: String = project.try_get(0)?;
+                count += match self
+                    .evict_audio(&project, bytes_max - bytes_max / 10)
+                    .await?
+                {
+                    0 => self.evict_day(project, bytes_max).await?,
+                    audio => audio,
+                };
                 if count > before {
                     break;
                 }

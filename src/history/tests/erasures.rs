@@ -16,7 +16,7 @@ const CALLER: &str = "sip_+15550100123";
 const HELD: &str = "+15550100123 é";
 const ROOM: &str = "call-_+15550100123_x7";
 
-fn erasures(subject: Subject, at: u64) -> Erasures {
+pub(super) fn erasures(subject: Subject, at: u64) -> Erasures {
     let erasure = Erasure {
         id: format!("ER_{at}").into(),
         project: ProjectId::DEFAULT,
@@ -33,7 +33,7 @@ fn of_caller(at: u64) -> Erasures {
     erasures(hash(b"key", &ProjectId::DEFAULT, CALLER), at)
 }
 
-async fn erase(store: &Store, erasures: &Erasures) -> Traces {
+pub(super) async fn erase(store: &Store, erasures: &Erasures) -> Traces {
     let found = store.find(erasures, None).await.expect("answers");
     store.erase(erasures, &found, "").await.expect("answers");
     assert!(
@@ -248,4 +248,25 @@ fn only_whole_words_of_a_name_are_blanked() {
     ] {
         assert_eq!(blank(name, identity).as_deref(), expected, "{name}");
     }
+}
+
+#[tokio::test]
+async fn an_erasure_blanks_the_tags_of_her_rooms() {
+    let (_folder, store) = sqlite();
+    let mut log = Log::new(NOON);
+    let mut join = fixture::join_of("ticket", CALLER, 1);
+    let room = join.create.as_mut().expect("creates its room");
+    room.sid = session_of("ticket").into();
+    room.options.tags = [
+        ("customer".into(), CALLER.into()),
+        ("tier".into(), "1".into()),
+    ]
+    .into();
+    log.apply(0, Command::Join(Box::new(join)));
+    log.close(1_000, "ticket");
+    write(&store, log.take()).await;
+    erase(&store, &of_caller(log.now)).await;
+    let call = reader(&store, log.now).call(&session_of("ticket")).await;
+    let tags = Vec::from_iter(call.expect("stays").tags.into_values());
+    assert_eq!(tags, ["erased", "1"]);
 }

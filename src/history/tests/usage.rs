@@ -189,6 +189,29 @@ pub(super) async fn an_outage_and_a_promotion_count_no_extra_time(store: &Store)
     assert_eq!(seconds(&days(store, log.now).await), [30]);
 }
 
+#[tokio::test]
+async fn a_join_after_the_last_snapshot_does_not_count_through_an_outage() {
+    let (_folder, store) = sqlite();
+    let mut log = Log::new(NOON);
+    log.join(0, "call", "anna");
+    log.join(7_000, "call", "ben");
+    let restart = NOON + 3_607_000;
+    log.recorder = Recorder::new(
+        origin("here", NOON..restart),
+        &log.state,
+        log.state.revision,
+        restart,
+    );
+    let restarted = Record {
+        boot: BootId(2),
+        ..fixture::node(1)
+    };
+    log.apply(3_600_000, Command::PutNode(restarted));
+    log.close(20_000, "call");
+    write(&store, log.take()).await;
+    assert_eq!(seconds(&days(&store, log.now).await), [7]);
+}
+
 #[test]
 fn a_copy_in_a_backup_region_has_no_rows() {
     let mut sites = regions();

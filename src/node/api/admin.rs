@@ -45,6 +45,7 @@ mod error;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
 mod history;
+mod insights;
 mod page;
 mod peers;
 mod projects;
@@ -113,6 +114,8 @@ pub struct AdminContext {
     pub revokes_on_removal: bool,
     /// The value of `room.enable_remote_unmute`.
     pub may_unmute: bool,
+    /// The value of `agents.enable_user_data_recording`.
+    pub user_data_recording: bool,
     /// This node's id.
     pub node: NodeId,
     /// The region's Raft group.
@@ -277,6 +280,7 @@ pub async fn serve(
     // Set the health status before the first call arrives.
     set_health(&health, status(&group)).await;
     let remote = Remote::new(group.clone(), context.mesh.clone());
+    let files = super::files::routes(context.history.clone());
     let admin = methods(context, stopping)
         .layer(from_fn_with_state(remote, peers::forward))
         .layer(from_fn_with_state(group.clone(), access::authorize));
@@ -287,7 +291,7 @@ pub async fn serve(
     let other = Routes::new(health_service)
         .add_service(InterceptedService::new(v1, auth.clone()))
         .add_service(InterceptedService::new(v1alpha, auth.clone()));
-    let routes = web::routes(&access, auth, admin, other.into_axum_router());
+    let routes = web::routes(&access, auth, admin, other.into_axum_router()).merge(files);
     let serving = server(access.tls)?
         .add_routes(routes.into())
         .serve_with_incoming_shutdown(incoming, async {

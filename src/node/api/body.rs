@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _};
+use axum::body::{Body, Bytes, HttpBody as _};
 use flotilla_config::Config;
 use flotilla_net::memory::{Budget, Share};
-use futures_util::StreamExt as _;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use thiserror::Error;
 use tokio::time::Instant;
 
@@ -113,26 +113,53 @@ impl Bodies {
         if body.size_hint().lower() > self.bytes_max as u64 {
             return Err(BodyError::TooLarge(self.bytes_max));
         }
-        let begun = Instant::now();
         let mut bytes = Vec::new();
         let mut memory = self.memory.share();
-        let mut parts = body.into_data_stream();
-        loop {
-            let allowed = Duration::from_secs((bytes.len() / RATE_MIN) as u64) + self.read_timeout;
-            let due = (begun + allowed).min(Instant::now() + self.read_timeout);
-            let part = match tokio::time::timeout_at(due, parts.next()).await {
-                Ok(Some(part)) => part.map_err(|_| BodyError::Broken)?,
-                Ok(None) => return Ok((bytes, memory)),
-                Err(_) => return Err(BodyError::TooSlow),
-            };
-            if part.len() > self.bytes_max - bytes.len() {
-                return Err(BodyError::TooLarge(self.bytes_max));
-            }
+        let mut parts = std::pin::pin!(self.stream(body, self.bytes_max));
+        while let Some(part) = parts.try_next().await? {
             if !memory.grow(part.len()) {
                 return Err(BodyError::NoMemory);
             }
             bytes.extend_from_slice(&part);
         }
+        Ok((bytes, memory))
+    }
+
+    /// Returns a body piece by piece, within the limits on time and `bytes_max`.
+    pub(super) fn stream(
+        &self,
+        body: Body,
+        bytes_max: usize,
+    ) -> impl Stream<Item = Result<Bytes, BodyError>> + use<> {
+        let read_timeout = self.read_timeout;
+        // Only the time spent waiting counts, because the reader may itself be slow.
+        let start = (body.into_data_stream(), 0, Duration::ZERO);
+        stream::try_unfold(start, move |(mut parts, bytes, waited)| async move {
+            let allowed = Duration::from_secs((bytes / RATE_MIN) as u64) + read_timeout;
+            let begun = Instant::now();
+            let next = tokio::time::timeout(
+                allowed.saturating_sub(waited).min(read_timeout),
+                parts.next(),
+            );
+            let Some(part) = next.await.or(Err(BodyError::TooSlow))? else {
+                return Ok(None);
+            };
+            let part = part.or(Err(BodyError::Broken))?;
+            if part.len() > bytes_max - bytes {
+                return Err(BodyError::TooLarge(bytes_max));
+            }
+            let rest = (parts, bytes + part.len(), waited + begun.elapsed());
+            Ok(Some((part, rest)))
+        })
+    }
+
+    /// Reserves the memory for the buffers of a body that is read piece by piece.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<Share, BodyError> {
+        let mut memory = self.memory.share();
+        memory
+            .grow(bytes)
+            .then_some(memory)
+            .ok_or(BodyError::NoMemory)
     }
 }
 
@@ -140,9 +167,7 @@ impl Bodies {
 mod tests {
     use std::convert::Infallible;
 
-    use axum::body::Bytes;
     use flotilla_model::id::NodeId;
-    use futures_util::stream;
 
     use super::*;
 

@@ -21,12 +21,21 @@ use tonic::{Code, Status};
 use super::{Shared, bearer};
 use crate::history::{History, Reader};
 
+mod agents;
 mod json;
 
 pub(super) use json::{reason_name, sdk_name, source_name};
 
 /// Number of items in a page, unless the request has another.
 const PAGE_DEFAULT: usize = 50;
+const FILTERS: [&str; 6] = [
+    "filter.range.startTime",
+    "filter.range.endTime",
+    "filter.statuses",
+    "filter.roomName",
+    "filter.tags",
+    "filter.participantIdentity",
+];
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
     const SESSION: &str = "/v0/projects/{project}/sessions/{session}";
@@ -45,6 +54,26 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
             get(|query: Query| query.answer(events)),
         )
         .route(
+            &format!("{SESSION}/transcript"),
+            get(|query: Query| query.answer_admin(agents::transcript)),
+        )
+        .route(
+            &format!("{SESSION}/traces"),
+            get(|query: Query| query.answer_admin(agents::traces)),
+        )
+        .route(
+            &format!("{SESSION}/logs"),
+            get(|query: Query| query.answer_admin(agents::logs)),
+        )
+        .route(
+            &format!("{SESSION}/metrics"),
+            get(|query: Query| query.answer_admin(agents::metrics)),
+        )
+        .route(
+            &format!("{SESSION}/recording-url"),
+            get(|query: Query| query.answer_admin(agents::recording_url)),
+        )
+        .route(
             "/api/project/{project}/sessions",
             get(|query: Query| query.answer(analytics_list)),
         )
@@ -60,9 +89,9 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
 
 pub(super) fn status_of(error: ReadError) -> Status {
     let code = match error {
-        ReadError::Off => Code::FailedPrecondition,
+        ReadError::Off | ReadError::NoUploads => Code::FailedPrecondition,
         ReadError::Unavailable(_) => Code::Unavailable,
-        ReadError::NotFound(_) => Code::NotFound,
+        ReadError::NotFound(_) | ReadError::NoFile => Code::NotFound,
         ReadError::Invalid(_) => Code::InvalidArgument,
     };
     Status::new(code, error.to_string())
@@ -80,8 +109,10 @@ impl IntoResponse for Refusal {
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
-        let body =
-            json!({ "code": self.0.code() as i32, "message": self.0.message(), "details": [] });
+        // `lk` knows this detail, and then explains how to turn the recording on.
+        let details = (self.0.message() == ReadError::NoUploads.to_string())
+            .then(|| json!({ "@type": "type.googleapis.com/livekit.publicapi.observability.v1.ObservabilityDisabled" }));
+        let body = json!({ "code": self.0.code() as i32, "message": self.0.message(), "details": details.as_slice() });
         (status, Json(body)).into_response()
     }
 }
@@ -92,6 +123,11 @@ struct Query {
     project: ProjectId,
     /// The only room whose sessions the token reads.
     room: Option<String>,
+    /// Whether the token has `roomAdmin`, and so may read what was said.
+    is_admin: bool,
+    /// Whether the project stores what its agents upload.
+    records_agents: bool,
+    public_url: String,
     session: String,
     parameters: Vec<(String, String)>,
 }
@@ -114,6 +150,11 @@ impl FromRequestParts<Arc<Shared>> for Query {
         {
             return Err(Refusal(Status::not_found("project not found")));
         }
+        if !claims.job.is_empty() {
+            return Err(Refusal(Status::permission_denied(
+                "a job's token reads no history",
+            )));
+        }
         let Some(grant) = claims
             .video
             .filter(|grant| grant.room_list && !grant.room_join)
@@ -123,8 +164,23 @@ impl FromRequestParts<Arc<Shared>> for Query {
         };
         let parameters =
             url::form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
+        // A filter that is mistyped, or an identity from an unset variable, must not mean all sessions.
+        let is_wrong = |name: &str, value: &str| {
+            name.starts_with("filter.") && !FILTERS.contains(&name)
+                || name == "filter.participantIdentity" && value.is_empty()
+        };
+        if let Some((name, _)) = parameters
+            .into_iter()
+            .find(|(name, value)| is_wrong(name, value))
+        {
+            let text = format!("{name:.64} is empty, or is none of {}", FILTERS.join(", "));
+            return Err(Refusal(Status::invalid_argument(text)));
+        }
         Ok(Self {
             history: shared.history.clone(),
+            is_admin: grant.room_admin,
+            records_agents: shared.sessions.config.records_agents(&claims.project),
+            public_url: super::twirp::public_url(shared, &parts.headers),
             project: claims.project,
             room: (!grant.room.is_empty()).then_some(grant.room),
             session: path.next().unwrap_or_default().to_owned(),
@@ -156,6 +212,17 @@ impl Query {
             Ok(body) => ([(header::CACHE_CONTROL, "no-store")], Json(body)).into_response(),
             Err(error) => Refusal(status_of(error)).into_response(),
         }
+    }
+
+    async fn answer_admin<F: Future<Output = Answer> + Send + 'static>(
+        self,
+        handler: fn(Self, Reader) -> F,
+    ) -> Response {
+        if !self.is_admin {
+            let text = "the token needs the grants roomList and roomAdmin";
+            return Refusal(Status::permission_denied(text)).into_response();
+        }
+        self.answer(handler).await
     }
 
     fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {

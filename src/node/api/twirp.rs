@@ -390,7 +390,7 @@ async fn admit(
 }
 
 /// Returns the scheme and host at which the caller has reached the cluster.
-fn public_url(shared: &Shared, headers: &HeaderMap) -> String {
+pub(super) fn public_url(shared: &Shared, headers: &HeaderMap) -> String {
     let own = shared.region_url.replacen("ws", "http", 1);
     let (own_scheme, own_host) = own.split_once("://").unwrap_or(("http", &own));
     let scheme = header_text(headers, "x-forwarded-proto").unwrap_or(own_scheme);

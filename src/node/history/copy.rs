@@ -249,11 +249,15 @@ impl Service for History {
         let accept = async move |this: Self| {
             let offer: Offer = decode(&offer)?;
             let end = offer.is_last.then_some(offer.until);
+            let is_ahead = offer.source.is_empty();
             let local = this.writable().map_err(unavailable)?;
             let cursor = local
                 .accept(offer, &this.erasures())
                 .await
                 .map_err(unavailable)?;
+            if is_ahead {
+                return Ok(OfferReply { cursor });
+            }
             let mut progress = this.progress();
             let offered_at = progress
                 .sources

@@ -173,6 +173,8 @@ impl Inner {
                 if self.note("erase", self.erase_pending(None).await) {
                     seen = present;
                     was_leader = is_leader;
+                    let deleted = within(SCRUB_TIMEOUT, self.delete_objects()).await;
+                    self.note(super::upkeep::OBJECTS_TASK, deleted);
                 }
             }
             if scrub_at.is_some_and(|at| at <= Instant::now()) {
@@ -272,7 +274,10 @@ impl Inner {
             .map_err(|_| failed("the erasure has not arrived"))?;
         let scrubbed = self.scrub().await;
         self.note("rewrite its files", scrubbed.clone());
-        scrubbed
+        scrubbed?;
+        // Another region may have uploads of her sessions, and learns of those only from this one's rows.
+        let _ = tokio::time::timeout(SCRUB_RETRY, self.await_copies()).await;
+        self.delete_objects().await
     }
 
     /// Rewrites this node's files, unless it has since the last erasure.

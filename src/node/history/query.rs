@@ -130,10 +130,7 @@ impl Source for History {
         let state = self.group().state();
         // The database has all regions' rows, and each region has the others' usage.
         let is_spread = self.database.is_none()
-            && matches!(
-                select,
-                Select::Sessions(..) | Select::Rows(..) | Select::Details(..)
-            );
+            && !matches!(select, Select::Gaps | Select::Usage { .. } | Select::Backup);
         let select = &select;
         let ask = |region| {
             let nodes = Vec::from_iter(self.parts.remote.reachable_nodes(&state, region).take(2));

@@ -11,6 +11,8 @@ use super::Inner;
 use super::copy::{Delivery, within};
 use crate::clock::wall_clock_ms;
 
+/// The name of the task that deletes objects, in messages.
+pub(super) const OBJECTS_TASK: &str = "delete audio in the default store";
 const TICK: Duration = Duration::from_secs(5);
 /// Longest interval between two passes of the retention.
 const EXPIRY_INTERVAL_MAX: Duration = Duration::from_mins(10);
@@ -31,12 +33,16 @@ fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
 }
 
 impl Inner {
+    /// Returns the interval between two passes of the retention.
+    pub(super) fn expiry_interval(&self) -> Duration {
+        (self.parts.config.retention / 10).min(EXPIRY_INTERVAL_MAX)
+    }
+
     pub(super) async fn upkeep(&self) {
         let Some((local, main)) = self.local.as_ref().zip(self.main()) else {
             return;
         };
         let retention = self.parts.config.retention;
-        let expiry_interval = (retention / 10).min(EXPIRY_INTERVAL_MAX);
         let mut written = local.watch();
         let mut expired_at = None;
         let mut swept_at = None;
@@ -44,7 +50,7 @@ impl Inner {
         loop {
             ticker.tick().await;
             let now = wall_clock_ms();
-            let expires = is_due(&mut expired_at, expiry_interval);
+            let expires = is_due(&mut expired_at, self.expiry_interval());
             if expires || written.has_changed().unwrap_or(false) {
                 written.mark_unchanged();
                 self.note("bound its file", self.bound(local, expires).await);
@@ -52,6 +58,7 @@ impl Inner {
             let has_store = self.is_leader() || self.database.is_none() && self.is_voter();
             if !has_store || self.behind_since().is_some() {
                 self.note("look after its rows", Ok(()));
+                self.note(OBJECTS_TASK, Ok(()));
                 continue;
             }
             let pass = async {
@@ -72,6 +79,12 @@ impl Inner {
                 }
             };
             self.note("look after its rows", within(PASS_TIMEOUT, pass).await);
+            if expires {
+                self.note(
+                    OBJECTS_TASK,
+                    within(PASS_TIMEOUT, self.delete_objects()).await,
+                );
+            }
         }
     }
 

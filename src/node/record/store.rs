@@ -26,8 +26,9 @@ use url::{Host, Url};
 
 use super::Egress;
 use super::azure::Typed;
-use super::http::Failure;
+use super::http::{Client, Failure};
 use super::s3::Signer;
+use crate::connector::AddressPolicy;
 
 /// Number of chunks that are read or deleted concurrently.
 pub(super) const REQUESTS_MAX: usize = 16;
@@ -191,6 +192,119 @@ fn s3(store: &S3Upload, region: &str) -> Result<(AmazonS3Builder, String, PutOpt
     ))
 }
 
+/// The client of a store, with those fields of a [`Bucket`] that follow from its kind.
+struct Connection {
+    objects: Arc<dyn Objects>,
+    url: String,
+    options: PutOptions,
+    is_locked: Arc<AtomicBool>,
+}
+
+fn connect(http: Client, store: &Store, retry: RetryConfig) -> Result<Connection, ApiError> {
+    // A builder's error may quote the credentials.
+    fn shared(built: object_store::Result<impl Objects>) -> Result<Arc<dyn Objects>, ApiError> {
+        Ok(Arc::new(built.or(Err(invalid("credentials")))?))
+    }
+    let mut is_locked = Arc::default();
+    let (objects, url, options) = match store {
+        Store::S3(store) => {
+            let region = if store.region.is_empty() {
+                "us-east-1"
+            } else {
+                &store.region
+            };
+            let (builder, url, options) = s3(store, region)?;
+            let signer =
+                Signer::new(http, store, region, retry.clone()).or(Err(invalid("credentials")))?;
+            is_locked = signer.is_locked.clone();
+            let builder = builder.with_credentials(signer.credentials.clone());
+            (
+                shared(
+                    builder
+                        .with_http_connector(signer)
+                        .with_retry(retry)
+                        .build(),
+                )?,
+                url,
+                options,
+            )
+        }
+        Store::Gcs(store) => {
+            let builder = match &*store.credentials {
+                "" => GoogleCloudStorageBuilder::from_env(),
+                key => GoogleCloudStorageBuilder::new().with_service_account_key(key),
+            };
+            let builder = builder
+                .with_bucket_name(name(&store.bucket, "bucket")?)
+                .with_disable_bulk_delete(true)
+                .with_retry(retry);
+            let role = builder.clone().with_http_connector(http.for_role()).build();
+            let credentials = role.or(Err(invalid("credentials")))?.credentials().clone();
+            (
+                shared(
+                    builder
+                        .with_credentials(credentials)
+                        .with_http_connector(http)
+                        .build(),
+                )?,
+                format!("https://{}.storage.googleapis.com", store.bucket),
+                PutOptions::default(),
+            )
+        }
+        Store::Azure(store) => {
+            let builder = match &*store.account_key {
+                "" => MicrosoftAzureBuilder::from_env(),
+                key => MicrosoftAzureBuilder::new().with_access_key(key),
+            };
+            let builder = builder
+                .with_account(name(&store.account_name, "account_name")?)
+                .with_container_name(name(&store.container_name, "container_name")?)
+                .with_retry(retry);
+            let role = builder.clone().with_http_connector(http.for_role()).build();
+            let credentials = role.or(Err(invalid("credentials")))?.credentials().clone();
+            let builder = builder.with_credentials(credentials.clone());
+            let account = store.account_name.clone();
+            (
+                shared(
+                    builder
+                        .with_http_connector(Typed {
+                            http,
+                            account,
+                            credentials,
+                        })
+                        .build(),
+                )?,
+                format!(
+                    "https://{}.blob.core.windows.net/{}",
+                    store.account_name, store.container_name
+                ),
+                PutOptions::default(),
+            )
+        }
+    };
+    Ok(Connection {
+        objects,
+        url,
+        options,
+        is_locked,
+    })
+}
+
+/// Returns a client of `recording.storage` for other uses than egresses. It connects to nothing yet.
+pub(crate) fn default_store(store: &Store) -> Result<Arc<dyn ObjectStore>, ApiError> {
+    let retry = RetryConfig {
+        max_retries: 2,
+        ..RetryConfig::default()
+    };
+    let http = Client::new(AddressPolicy::new(Default::default(), &[]));
+    Ok(connect(http, store, retry)?.objects)
+}
+
+/// Describes a store's error without its credentials.
+pub(crate) fn describe(error: &object_store::Error) -> String {
+    Failure::of(error).to_string()
+}
+
 impl Bucket {
     /// Only the operator's default store may lack credentials, and then takes the machine's cloud role.
     pub(super) fn new(
@@ -199,10 +313,6 @@ impl Bucket {
         is_default: bool,
         temporary: &str,
     ) -> Result<Self, ApiError> {
-        // A builder's error may quote the credentials.
-        fn shared(built: object_store::Result<impl Objects>) -> Result<Arc<dyn Objects>, ApiError> {
-            Ok(Arc::new(built.or(Err(invalid("credentials")))?))
-        }
         if !(is_default || store.has_credentials()) {
             return Err(invalid("credentials"));
         }
@@ -214,83 +324,17 @@ impl Bucket {
             &egress.node.http
         }
         .clone();
-        let mut is_locked = Arc::default();
         // `Bucket::repeat` does all retries, because it reports an outage and applies `recording.store_timeout`.
         let once = RetryConfig {
             max_retries: 0,
             ..RetryConfig::default()
         };
-        let (objects, url, options) = match store {
-            Store::S3(store) => {
-                let region = if store.region.is_empty() {
-                    "us-east-1"
-                } else {
-                    &store.region
-                };
-                let (builder, url, options) = s3(store, region)?;
-                let signer = Signer::new(http, store, region, once.clone())
-                    .or(Err(invalid("credentials")))?;
-                is_locked = signer.is_locked.clone();
-                let builder = builder.with_credentials(signer.credentials.clone());
-                (
-                    shared(builder.with_http_connector(signer).with_retry(once).build())?,
-                    url,
-                    options,
-                )
-            }
-            Store::Gcs(store) => {
-                let builder = match &*store.credentials {
-                    "" => GoogleCloudStorageBuilder::from_env(),
-                    key => GoogleCloudStorageBuilder::new().with_service_account_key(key),
-                };
-                let builder = builder
-                    .with_bucket_name(name(&store.bucket, "bucket")?)
-                    .with_disable_bulk_delete(true)
-                    .with_retry(once);
-                let role = builder.clone().with_http_connector(http.for_role()).build();
-                let credentials = role.or(Err(invalid("credentials")))?.credentials().clone();
-                (
-                    shared(
-                        builder
-                            .with_credentials(credentials)
-                            .with_http_connector(http)
-                            .build(),
-                    )?,
-                    format!("https://{}.storage.googleapis.com", store.bucket),
-                    PutOptions::default(),
-                )
-            }
-            Store::Azure(store) => {
-                let builder = match &*store.account_key {
-                    "" => MicrosoftAzureBuilder::from_env(),
-                    key => MicrosoftAzureBuilder::new().with_access_key(key),
-                };
-                let builder = builder
-                    .with_account(name(&store.account_name, "account_name")?)
-                    .with_container_name(name(&store.container_name, "container_name")?)
-                    .with_retry(once);
-                let role = builder.clone().with_http_connector(http.for_role()).build();
-                let credentials = role.or(Err(invalid("credentials")))?.credentials().clone();
-                let builder = builder.with_credentials(credentials.clone());
-                let account = store.account_name.clone();
-                (
-                    shared(
-                        builder
-                            .with_http_connector(Typed {
-                                http,
-                                account,
-                                credentials,
-                            })
-                            .build(),
-                    )?,
-                    format!(
-                        "https://{}.blob.core.windows.net/{}",
-                        store.account_name, store.container_name
-                    ),
-                    PutOptions::default(),
-                )
-            }
-        };
+        let Connection {
+            objects,
+            url,
+            options,
+            is_locked,
+        } = connect(http, store, once)?;
         Ok(Self {
             egress,
             objects,
@@ -497,7 +541,7 @@ impl Bucket {
 }
 
 /// Takes "not found" as a success.
-fn unless_absent<T>(result: object_store::Result<T>) -> object_store::Result<()> {
+pub(crate) fn unless_absent<T>(result: object_store::Result<T>) -> object_store::Result<()> {
     match result {
         Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
         // The node's HTTP client returns each error status as a `Failure`, so `object_store` does not recognise a

@@ -157,6 +157,7 @@ pub(super) fn serve_admin(
         backup_regions: start.config.regions.backups.clone(),
         revokes_on_removal: start.config.services.revoke_tokens_on_removal
             || start.config.services.has_token_revocation,
+        user_data_recording: start.config.services.agents.enable_user_data_recording,
         may_unmute: start.config.cluster.room.enable_remote_unmute,
         node: start.id,
         group: member.group.clone(),

@@ -217,6 +217,10 @@ impl Member {
             log_at,
             remote: remote.clone(),
             stats: stats.clone(),
+            objects: (config.services.recording.storage.as_ref())
+                .map(crate::record::default_store)
+                .transpose()
+                .map_err(|error| anyhow::anyhow!("recording.storage: {error}"))?,
             cipher: cipher.clone(),
             metrics: metrics.clone(),
             runtime: start.background.handle().clone(),

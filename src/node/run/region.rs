@@ -549,6 +549,8 @@ fn session_config(start: &Start, member: &Member) -> SessionConfig {
             .clone()
             .unwrap_or(defaults.enabled_codecs),
         remote_unmute: room.enable_remote_unmute,
+        user_data_recording: config.services.agents.enable_user_data_recording,
+        user_data_redaction: config.services.agents.enable_user_data_redaction,
         ingress: config.services.ingress.clone(),
         has_bus: config.bus.is_some(),
         recording: config.services.recording.clone(),

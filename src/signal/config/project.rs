@@ -40,6 +40,16 @@ impl SessionConfig {
         Cow::Owned(config)
     }
 
+    /// Whether a project's agents may upload now. A worker outlives its settings, so this reads the newest state.
+    #[must_use]
+    pub fn records_agents(&self, project: &ProjectId) -> bool {
+        let own = self
+            .keys
+            .state()
+            .and_then(|state| state.project(project)?.user_data_recording);
+        own.unwrap_or(self.user_data_recording)
+    }
+
     /// Like [`Self::for_project`], for a holder that outlives the call.
     #[must_use]
     pub fn shared_for(self: &Arc<Self>, project: &ProjectId) -> Arc<Self> {

@@ -13,7 +13,9 @@ import tarfile
 import pytest
 from backend import signed
 from cluster import Cluster, binary
+from history import History
 from media import Client, together
+from projects import Project
 from whip import create
 
 RELEASES = pathlib.Path(__file__).with_name("releases")
@@ -49,6 +51,17 @@ async def read_lists(cluster):
     return lists
 
 
+async def assert_history_works(cluster, lists):
+    """A call in a room of the release is found under that room's sid. The time since the release counts as no usage."""
+    history = History(Project(cluster), len(cluster.nodes))
+    (sid,) = (sid for sid, room in lists["RoomService/ListRooms"].items() if room["name"] == ROOMS[0])
+    async with together(Client(cluster.url(1), ROOMS[0], "carl")):
+        pass
+    await history.shows(sid, lambda shown: [one["reason"] for one in shown["participants"] if one["identity"] == "carl"] == ["client_initiated"])
+    assert await history.ids("--identity", "carl") == [sid]
+    assert (await history.cli("usage"))["connection_seconds"] < 600
+
+
 @pytest.mark.parametrize("source", ["data.tar.xz", "backup"])
 @pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.glob("*")))
 def test_node_serves_the_stored_state_of_a_release(release, source):
@@ -66,6 +79,7 @@ def test_node_serves_the_stored_state_of_a_release(release, source):
         assert lists == json.loads(path.with_name("lists.json").read_text())
         for ingress in lists["Ingress/ListIngress"].values():
             asyncio.run(create(f"{cluster.url(1)}/w", ingress["stream_key"]))
+        asyncio.run(assert_history_works(cluster, lists))
     finally:
         node.kill()
     cluster.check_logs()
@@ -81,10 +95,12 @@ def test_three_nodes_of_a_release_all_restart_on_this_build(release):
             node.start()
         for node in cluster.nodes:
             cluster.wait(node.healthy, 40, f"node {node.number} starts")
-        assert asyncio.run(read_lists(cluster)) == json.loads(path.with_name("cluster.json").read_text())
+        lists = asyncio.run(read_lists(cluster))
+        assert lists == json.loads(path.with_name("cluster.json").read_text())
         versions = {node["version"].split("+")[0] for node in cluster.admin("nodes")["nodes"]}
         assert versions == {cluster.cli("--version").stdout.split()[1]}
         asyncio.run(fill(cluster, "after-the-upgrade"))
+        asyncio.run(assert_history_works(cluster, lists))
     finally:
         for node in cluster.nodes:
             node.kill()

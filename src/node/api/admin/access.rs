@@ -80,7 +80,8 @@ const METHODS: &[(Need, Where, &str)] = &[
         Where::AnyNode,
         "ListRooms GetRoom ListParticipants ListViewers GetParticipant GetParticipantStats ListTracks ListRoutes \
          ListTakeovers ListRecentTakeovers ListAgentWorkers ListAgentJobs ListIngresses ListEgresses ListAudience \
-         ListWebhooks ListSessions GetSession ListSessionParticipants ListSessionEvents GetUsage",
+         ListWebhooks ListSessions GetSession ListSessionParticipants ListSessionEvents GetUsage \
+         GetAgentDelays",
     ),
     (
         Need::Role(Role::Viewer),
@@ -90,7 +91,7 @@ const METHODS: &[(Need, Where, &str)] = &[
     (
         Need::Role(Role::Moderator),
         Where::AnyNode,
-        "CloseRoom RemoveParticipant MuteTrack ResendWebhooks",
+        "CloseRoom RemoveParticipant MuteTrack ResendWebhooks GetConversation ListAgentRecords",
     ),
     (
         Need::Role(Role::Admin),

@@ -87,6 +87,7 @@ impl Port {
             log_at: Default::default(),
             remote: crate::regions::Remote::new(group.clone(), mesh.clone()),
             stats: call_stats.clone(),
+            objects: None,
             cipher: cipher.clone(),
             metrics: metrics.clone(),
             runtime: tokio::runtime::Handle::current(),
@@ -97,6 +98,7 @@ impl Port {
             backup_regions: Vec::new(),
             revokes_on_removal: false,
             may_unmute: false,
+            user_data_recording: false,
             audience: crate::audience::Audience::new(
                 NodeId(1),
                 group.clone(),

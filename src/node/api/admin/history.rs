@@ -28,7 +28,7 @@ fn given(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-fn size_of(page: &proto::Page, [default, max]: [usize; 2]) -> usize {
+pub(super) fn size_of(page: &proto::Page, [default, max]: [usize; 2]) -> usize {
     match page.size {
         0 => default,
         size => max.min(size as usize),
@@ -36,7 +36,7 @@ fn size_of(page: &proto::Page, [default, max]: [usize; 2]) -> usize {
 }
 
 impl AdminService {
-    async fn read_history<
+    pub(super) async fn read_history<
         T: Send + 'static,
         F: Future<Output = Result<T, ReadError>> + Send + 'static,
     >(
@@ -306,7 +306,7 @@ fn remains(state: &State, project: &ProjectId, identity: &str, session: &str) ->
     all
 }
 
-fn gaps(gaps: &[Gap]) -> Vec<proto::Gap> {
+pub(super) fn gaps(gaps: &[Gap]) -> Vec<proto::Gap> {
     let gap = |one: &Gap| proto::Gap {
         start_ms: one.start,
         end_ms: one.end,

@@ -115,6 +115,7 @@ impl AdminService {
             suspended: project.is_suspended,
             auto_create: project.auto_create,
             remote_unmute: project.remote_unmute,
+            user_data_recording: project.user_data_recording,
             room_presets: presets.unwrap_or_default().into_keys().collect(),
             max_participants: project.limits.participants,
             max_rooms: project.limits.rooms,
@@ -212,6 +213,7 @@ impl AdminService {
         let own = proto::UpdateProjectRequest {
             auto_create: request.auto_create,
             remote_unmute: request.remote_unmute,
+            user_data_recording: request.user_data_recording,
             room_presets: request.room_presets.clone(),
             ..Default::default()
         };
@@ -244,6 +246,8 @@ impl AdminService {
             };
             project.auto_create = request.auto_create.or(project.auto_create);
             project.remote_unmute = request.remote_unmute.or(project.remote_unmute);
+            project.user_data_recording =
+                request.user_data_recording.or(project.user_data_recording);
             project.may_reach_private_addresses = request
                 .allow_private_addresses
                 .unwrap_or(project.may_reach_private_addresses);

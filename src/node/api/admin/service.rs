@@ -417,6 +417,27 @@ impl Admin for AdminService {
             .map(Response::new)
     }
 
+    async fn get_conversation(
+        &self,
+        request: Request<proto::GetConversationRequest>,
+    ) -> Result<Response<proto::GetConversationResponse>, Status> {
+        self.conversation(scoped(request)).await.map(Response::new)
+    }
+
+    async fn list_agent_records(
+        &self,
+        request: Request<proto::ListAgentRecordsRequest>,
+    ) -> Result<Response<proto::ListAgentRecordsResponse>, Status> {
+        self.agent_records(scoped(request)).await.map(Response::new)
+    }
+
+    async fn get_agent_delays(
+        &self,
+        request: Request<proto::GetAgentDelaysRequest>,
+    ) -> Result<Response<proto::GetAgentDelaysResponse>, Status> {
+        self.agent_delays(scoped(request)).await.map(Response::new)
+    }
+
     async fn get_usage(
         &self,
         request: Request<proto::GetUsageRequest>,
