@@ -452,6 +452,7 @@ fn configuration(
             "region_url_failover": "0s",
         },
         "admin": { "bind": format!("127.0.0.1:{}", ports.admin[index]) },
+        "agents": { "enable_user_data_recording": true },
         "demo": { "enabled": true, "allow_kill": true },
     });
     if args.has_regions() {

@@ -46,6 +46,18 @@ pub struct Services {
     pub audience_deliveries_per_second: u32,
     /// Maximum size of an agent worker's message, in bytes.
     pub worker_message_bytes_max: usize,
+    /// What jobs are told about their uploads.
+    pub agents: Agents,
+}
+
+/// The `agents` section.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Agents {
+    /// Whether the history stores what agents upload, unless their project decides.
+    pub enable_user_data_recording: bool,
+    /// Whether jobs are told to keep personal data out of their telemetry.
+    pub enable_user_data_redaction: bool,
 }
 
 /// Webhook settings (`webhook.*`).
@@ -79,6 +91,7 @@ pub(crate) struct ServicesFile {
     recording: RecordingSection,
     ingress: IngressConfig,
     token_revocation: TokenRevocationSection,
+    agents: Agents,
 }
 
 #[derive(Deserialize, Default)]
@@ -245,6 +258,7 @@ impl Services {
         Ok(Self {
             webhooks,
             ingress: file.ingress,
+            agents: file.agents,
             recording: file.recording.resolve()?,
             room_presets,
             data_tracks: file.enable_data_tracks.unwrap_or(true),

@@ -47,6 +47,9 @@ pub struct Project {
     /// When an operator last changed it. The project's own admin in another region cannot undo that change.
     #[cbor(n(10), tag(19))]
     pub governed_at: UnixMillis,
+    /// Replaces `agents.enable_user_data_recording`.
+    #[cbor(n(11), tag(19))]
+    pub user_data_recording: Option<bool>,
 }
 
 /// The limits of a project in each region. 0 means that the operator has set none.
@@ -103,7 +106,7 @@ pub enum Role {
     /// Reads rooms and calls.
     #[cbor(n(0), tag(19))]
     Viewer,
-    /// Mutes and removes participants, closes rooms, and resends webhooks.
+    /// Mutes and removes participants, closes rooms, resends webhooks, and reads what agents have uploaded.
     #[cbor(n(1), tag(19))]
     Moderator,
     /// Does everything in its scope.

@@ -93,7 +93,7 @@ pub(super) struct CreateArgs {
     /// Mark the participant as a recorder.
     #[arg(long)]
     recorder: bool,
-    /// Mark the participant as an agent.
+    /// Mark the participant as an agent. Without --join and --room, allow registering a worker.
     #[arg(long)]
     agent: bool,
     /// Print only the token.
@@ -125,13 +125,13 @@ fn claims(args: &CreateArgs, now: u64) -> anyhow::Result<Claims> {
     if args.join && (args.room.is_none() || args.identity.is_none()) {
         bail!("--join needs --room and --identity");
     }
-    if args.admin && args.room.is_none() {
-        bail!("--admin needs --room");
+    if args.admin && args.room.is_none() && !args.list {
+        bail!("--admin needs --room, or --list to read the transcripts of all rooms");
     }
     let grants = args.join || args.create || args.list || args.admin || args.record;
-    if !grants && !args.ingress_admin {
+    if !grants && !args.ingress_admin && !args.agent {
         bail!(
-            "a token without a grant permits nothing: pass --join, --create, --list, --admin, --record or --ingress-admin"
+            "a token without a grant permits nothing: pass --join, --create, --list, --admin, --record, --ingress-admin or --agent"
         );
     }
     let life = flotilla_config::parse_duration(&args.valid_for).with_context(|| {

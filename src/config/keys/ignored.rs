@@ -59,8 +59,8 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["webhook.url_notifier", "webhook.resource_url_notifier"],
     ),
     (
-        "the worker with the least load gets a job; recording and HTTP endpoints are not supported",
-        &["agents"],
+        "the worker with the least load gets a job, and HTTP endpoints are not supported",
+        &["agents.target_load", "agents.endpoints"],
     ),
     (
         "logging.level takes a filter for each module, and repeated lines are limited",

@@ -323,6 +323,18 @@ pub(super) const KEYS: &[Key] = &[
         "A PEM file with that certificate's key.",
     ),
     node(
+        "agents.enable_user_data_recording",
+        "true or false",
+        "false",
+        "Store the transcripts, traces, logs and audio that agents [upload](insights.md). A project's own setting replaces it. Use the same value on all nodes.",
+    ),
+    node(
+        "agents.enable_user_data_redaction",
+        "true or false",
+        "false",
+        "Tell each job to keep personal data out of its telemetry. Nodes cannot redact the rest, so they refuse the uploads of such jobs.",
+    ),
+    node(
         "history.retention",
         "duration",
         "7d",
@@ -332,7 +344,7 @@ pub(super) const KEYS: &[Key] = &[
         "history.max_disk_mb",
         "number",
         "2048",
-        "The limit of the history's file in MiB. The project with the most rows then loses its oldest sessions.",
+        "The limit of the history's file in MiB. The largest project then loses its agents' oldest audio, and then its oldest sessions.",
     ),
     node(
         "history.database_url",

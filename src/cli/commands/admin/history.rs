@@ -28,7 +28,7 @@ enum HistoryCommand {
         /// Only those with this participant.
         #[arg(long, value_parser = not_empty)]
         identity: Option<String>,
-        /// Only those of this room.
+        /// Only those of the room with exactly this name.
         #[arg(long, value_parser = not_empty)]
         room: Option<String>,
         /// Only those that ran at or after this time: RFC 3339, a day in UTC, or an age such as `24h`.
@@ -43,6 +43,11 @@ enum HistoryCommand {
     },
     /// Show a session with its diagnosis, participants, hops and events.
     Show {
+        /// The room's sid.
+        session: String,
+    },
+    /// Print what the agents of a session have heard and said, and why their slow turns were slow.
+    Transcript {
         /// The room's sid.
         session: String,
     },
@@ -110,6 +115,10 @@ pub(crate) async fn run(
             until,
             limit,
         } => {
+            anyhow::ensure!(
+                since <= until.or(since),
+                "--since must not be after --until"
+            );
             let request = proto::ListSessionsRequest {
                 identity: identity.unwrap_or_default(),
                 room: room.unwrap_or_default(),
@@ -120,6 +129,15 @@ pub(crate) async fn run(
             sessions(&client, request, limit).await?
         }
         HistoryCommand::Show { session } => show(&client, session).await?,
+        HistoryCommand::Transcript { session } => {
+            let request = proto::GetConversationRequest {
+                session_id: session,
+            };
+            let call = client.call(request, async |mut to, request| {
+                to.get_conversation(request).await
+            });
+            transcript(&call.await?)
+        }
         HistoryCommand::Usage { from, to, csv } => {
             let request = proto::GetUsageRequest {
                 from: from.unwrap_or_default(),
@@ -183,7 +201,7 @@ fn summary(sessions: &[proto::Session]) -> String {
         "started (UTC)",
         "ended",
         "participants",
-        "seconds",
+        "connection seconds",
         "bytes in",
         "bytes out",
     ];
@@ -324,6 +342,36 @@ async fn show(client: &Client, session_id: String) -> anyhow::Result<(Value, Str
     Ok((json, parts.join("\n")))
 }
 
+fn transcript(all: &proto::GetConversationResponse) -> (Value, String) {
+    let items = all.items.iter().map(|one| {
+        let text = [&*one.name, &one.text].join(" ");
+        (one.at_ms, one.kind.replace('_', " "), text)
+    });
+    let slow = all.turns.iter().filter(|one| !one.sentence.is_empty());
+    let slow = slow.map(|one| (one.start_ms, "slow turn".to_owned(), one.sentence.clone()));
+    let mut lines = Vec::from_iter(items.chain(slow));
+    lines.sort_by_key(|(at, ..)| *at);
+    let line = |(at, kind, text): &(u64, String, String)| {
+        format!(
+            "{}  {kind:12}  {}\n",
+            clock(*at),
+            text.trim().replace(char::is_control, " ")
+        )
+    };
+    let text = match (lines.is_empty(), all.is_recorded) {
+        (false, _) => lines.iter().map(line).collect(),
+        (true, true) => "No agent has uploaded a conversation.\n".to_owned(),
+        (true, false) => {
+            "This project stores no uploads of agents: turn on its user data recording.\n"
+                .to_owned()
+        }
+    };
+    (
+        json::render("GetConversationResponse", all),
+        text + &gaps(&all.gaps),
+    )
+}
+
 fn usage(usage: &proto::GetUsageResponse) -> (Value, String) {
     let cells = |day: &str, figures: [u64; 4]| {
         let [seconds, bytes_in, bytes_out, sessions] = figures.map(|one| one.to_string());
@@ -376,10 +424,13 @@ fn erased(response: &proto::EraseResponse, has_waited: bool) -> (Value, String) 
         ),
     };
     let count = response.sessions;
-    let first = format!(
-        "Erased from {count} session{}. {files}\n",
-        if count == 1 { "" } else { "s" }
-    );
+    let first = match count {
+        0 => format!(
+            "No session of this project has it. Unless it was erased before, check the spelling and --project.\nThe erasure is recorded anyway. {files}\n"
+        ),
+        1 => format!("Erased from 1 session. {files}\n"),
+        _ => format!("Erased from {count} sessions. {files}\n"),
+    };
     let text = response
         .remains
         .iter()

@@ -93,6 +93,9 @@ struct Settings {
     /// Whether the server API may unmute tracks.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     remote_unmute: Option<bool>,
+    /// Whether the history stores the transcripts, traces, logs and audio that its agents upload.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    user_data_recording: Option<bool>,
     /// A JSON file with a LiveKit `RoomConfiguration` for each name. It replaces all presets.
     #[arg(long, value_name = "FILE")]
     room_presets: Option<PathBuf>,
@@ -118,6 +121,7 @@ impl Settings {
         let request = proto::UpdateProjectRequest {
             auto_create: self.auto_create,
             remote_unmute: self.remote_unmute,
+            user_data_recording: self.user_data_recording,
             room_presets: self.room_presets.as_deref().map(files::text).transpose()?,
             max_participants: self.max_participants,
             max_rooms: self.max_rooms,
@@ -303,6 +307,7 @@ fn with_details(project: proto::Project) -> (proto::Project, String) {
         ),
         ("auto create", setting(project.auto_create)),
         ("remote unmute", setting(project.remote_unmute)),
+        ("user data recording", setting(project.user_data_recording)),
         ("room presets", project.room_presets.join(", ")),
         (
             "allow private addresses",

@@ -244,6 +244,7 @@ fn later_change_by_the_projects_admin_in_another_region_undoes_no_suspension() {
     let suspended = Project {
         is_suspended: true,
         governed_at: UnixMillis(5),
+        user_data_recording: Some(true),
         ..project(Limits::default())
     };
     let own = Project {
