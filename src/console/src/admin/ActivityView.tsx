@@ -6,6 +6,7 @@ import type { ComponentType } from 'react';
 import { Empty, Legend } from '../parts/basics';
 import { duration } from '../parts/model';
 import { Action } from './Action';
+import { AgentLink } from './AgentView';
 import { admin, SLOW_INTERVAL_MS, usePoll, type proto } from './api';
 import { TakeoverTimeline } from './charts';
 import { Chip, Heading, Loaded, Name, ParticipantLink, RoomLink, State, Unreachable } from './elements';
@@ -114,9 +115,12 @@ function TakeoverList({ search, takeovers }: { search: string; takeovers: proto.
 }
 
 function Agents() {
-  const agentOf = ({ agentName }: { agentName: string }) => (agentName ? <Name>{agentName}</Name> : <i>unnamed</i>);
+  const agentOf = ({ agentName }: { agentName: string }) => <AgentLink name={agentName}>{agentName ? <Name>{agentName}</Name> : <i>unnamed</i>}</AgentLink>;
   return (
     <>
+      <p className="soft">
+        An agent’s name leads to the delays of its answers. <AgentLink>Delays of all agents</AgentLink>
+      </p>
       <List
         id="workers"
         title="Workers"

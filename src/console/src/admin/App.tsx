@@ -5,6 +5,7 @@ import { useEffect, useRef, type ComponentType } from 'react';
 
 import { Confirmations } from './Action';
 import { ACTIVITIES, ActivityView } from './ActivityView';
+import { AgentView } from './AgentView';
 import { admin, consistency, isSilent, proto, setToken, SLOW_INTERVAL_MS, token, useAccess, useClusterPoll, useStatus } from './api';
 import { CallsView } from './CallsView';
 import { CallView } from './CallView';
@@ -24,12 +25,12 @@ const SECTIONS: [string, Map<string, ComponentType>][] = [
   ['Cluster', new Map([['', ClusterView]])],
   ['Rooms', new Map(Object.entries({ rooms: RoomsView, room: RoomView, track: TrackView, participant: ParticipantView }))],
   ['Calls', new Map(Object.entries({ calls: CallsView, call: CallView }))],
-  ['Activity', new Map(ACTIVITIES.map(([view]) => [view, ActivityView]))],
+  ['Activity', new Map(ACTIVITIES.map(([view]) => [view, ActivityView])).set('agent', AgentView)],
   ['Projects', new Map(Object.entries({ projects: ProjectsView, project: ProjectView }))],
 ];
 
 /** The views that do not depend on the selected region. */
-const GLOBAL_VIEWS = ['calls', 'call', 'projects', 'project'];
+const GLOBAL_VIEWS = ['calls', 'call', 'agent', 'projects', 'project'];
 
 export function App() {
   const { data, error } = useAccess();

@@ -1,15 +1,17 @@
-// One call from the history: its diagnosis, its timeline, its participants and its events.
+// One call from the history: its diagnosis, its timeline, an agent's conversation, its participants and its events.
 
 import type { CallOptions } from '@connectrpc/connect';
 
 import { Panel } from '../parts/basics';
-import { admin, OWN_NODE, proto, RARE_INTERVAL_MS, SLOW_INTERVAL_MS, usePoll } from './api';
+import { admin, OWN_NODE, proto, RARE_INTERVAL_MS, SLOW_INTERVAL_MS, usePoll, type Polled } from './api';
 import { durationOf, stateOf } from './CallsView';
 import { CallTimeline, eventName } from './CallTimeline';
+import { Conversation, hasUploads, useConversation, type Said } from './Conversation';
 import { Facts, Gaps, gradeOf, Heading, Loaded, Metadata, Name, ParticipantLink, State, Summary, toneOf } from './elements';
 import { Erase } from './Erase';
 import { bytes, counted, lengthOf, number, time, words } from './format';
 import { EmptyPage, List, SearchPanel, Table, usePage, type Column, type PageRequest } from './List';
+import { Playback } from './Playback';
 import { useRights } from './rights';
 import { Link, useRoute } from './route';
 
@@ -23,6 +25,7 @@ const TEXT_LENGTH_MAX = 300;
 export function CallView() {
   const { session: sessionId } = useRoute();
   const polled = usePoll(['session', sessionId], (call) => admin.getSession({ sessionId }, call), { ...OWN_NODE, intervalMs: SLOW_INTERVAL_MS });
+  const said = useConversation(sessionId);
   const session = polled.data?.session;
   return (
     <>
@@ -38,18 +41,19 @@ export function CallView() {
           </div>
         )}
       </Heading>
-      <Loaded from={polled}>{(response) => session && <CallPanels {...response} session={session} />}</Loaded>
+      <Loaded from={polled}>{(response) => session && <CallPanels {...response} session={session} said={said} />}</Loaded>
     </>
   );
 }
 
-function CallPanels({ session, diagnosis, gaps, unlistedViewers }: proto.GetSessionResponse & { session: proto.Session }) {
+function CallPanels({ session, diagnosis, gaps, unlistedViewers, said }: proto.GetSessionResponse & { session: proto.Session; said: Polled<Said> }) {
   const isSettled = session.endedAtMs !== undefined && Date.now() > Number(session.endedAtMs) + SETTLE_MS;
   const source = { scope: OWN_NODE, filter: [session.id], intervalMs: isSettled ? RARE_INTERVAL_MS : SLOW_INTERVAL_MS };
   const { polled, pages } = usePage({ ...source, id: 'timeline', size: STAYS_PER_PAGE, method: ({ page }, call) => loadStays(session.id, page, call) });
   const stays = polled.data?.participants ?? [];
+  const conversation = hasUploads(said.data) ? said.data : undefined;
   return (
-    <>
+    <Playback>
       <Summary id="diagnosis" tone={toneOf(gradeOf(diagnosis))} title={diagnosis} />
       <Gaps of={[...gaps, ...stays.flatMap((stay) => stay.gaps)]} />
       <section id="call" className="panel" aria-label="Details">
@@ -75,13 +79,15 @@ function CallPanels({ session, diagnosis, gaps, unlistedViewers }: proto.GetSess
           {(page) => (
             <>
               {page.lacksEvents && <p className="notice">The timeline marks only the first {number(page.events.length)} events. Search it for one participant, or see the list below.</p>}
-              <CallTimeline session={session} gaps={gaps} stays={stays} events={page.events} isPart={!!(page.token || page.search || page.nextPageToken)} />
+              <CallTimeline session={session} gaps={gaps} stays={stays} events={page.events} conversation={conversation} isPart={!!(page.token || page.search || page.nextPageToken)} />
               {!stays.length && <EmptyPage of={page} empty="The history has no participant of this call." />}
             </>
           )}
         </Loaded>
         {pages}
       </SearchPanel>
+      {/* It waits for the timeline, which would push a linked turn out of view. */}
+      {(polled.data || polled.error) && <Conversation from={said} session={session} hadAgent={stays.some(({ kind }) => kind === 'agent')} />}
       {stays.length > 0 && <Stays room={session.room} stays={stays} unlistedViewers={unlistedViewers} />}
       <List
         {...source}
@@ -98,7 +104,7 @@ function CallPanels({ session, diagnosis, gaps, unlistedViewers }: proto.GetSess
           ['Details', ({ text }) => <Name max={TEXT_LENGTH_MAX}>{text}</Name>],
         ]}
       />
-    </>
+    </Playback>
   );
 }
 

@@ -103,6 +103,7 @@ export function Settings({ of }: { of: proto.Project }) {
         of={{
           'A join creates its room': switchText(of.autoCreate),
           'Remote unmute': switchText(of.remoteUnmute),
+          'Recording of agents’ conversations': switchText(of.userDataRecording),
           'Room presets': <Name>{of.roomPresets.join(', ') || 'none'}</Name>,
           Id: of.id,
         }}
@@ -113,7 +114,7 @@ export function Settings({ of }: { of: proto.Project }) {
 }
 
 function ChangeSettings({ of }: { of: proto.Project }) {
-  const choice = (label: string, name: 'autoCreate' | 'remoteUnmute') => {
+  const choice = (label: string, name: 'autoCreate' | 'remoteUnmute' | 'userDataRecording') => {
     // No call brings a setting back to that of the configuration.
     const values = of[name] === undefined ? [undefined, true, false] : [true, false];
     return <Choice label={label} name={name} value={String(of[name] ?? '')} options={values.map((one) => [String(one ?? ''), switchText(one)])} />;
@@ -122,18 +123,19 @@ function ChangeSettings({ of }: { of: proto.Project }) {
     <>
       {choice('A join creates its room', 'autoCreate')}
       {choice('Remote unmute', 'remoteUnmute')}
+      {choice('Recording of agents’ conversations', 'userDataRecording')}
       <Field label="Room presets as JSON" name="presets" placeholder='{"small": {"maxParticipants": 4}}' />
     </>
   );
   const run = (call: CallOptions, _: boolean, form: FormData) => {
     const switchOf = (name: string) => (textOf(form, name) ? textOf(form, name) === 'true' : undefined);
-    const values = changed(of, { autoCreate: switchOf('autoCreate'), remoteUnmute: switchOf('remoteUnmute') });
+    const values = changed(of, { autoCreate: switchOf('autoCreate'), remoteUnmute: switchOf('remoteUnmute'), userDataRecording: switchOf('userDataRecording') });
     return admin.updateProject({ ...values, roomPresets: textOf(form, 'presets') || undefined }, call);
   };
   return (
     <div className="buttons">
       <Action verb="Change" subject={`the settings of ${of.name}`} {...OWN_NODE} fields={fields} run={run}>
-        New room presets replace all earlier ones. An empty field keeps them, and <code>{'{}'}</code> deletes them.
+        New room presets replace all earlier ones. An empty field keeps them, and <code>{'{}'}</code> deletes them. The recording stores what callers say to agents, as text and audio.
       </Action>
     </div>
   );

@@ -41,10 +41,13 @@ export function takeTokenFromLink() {
   setToken(given);
 }
 
+/** The URL of a path on the admin port, also behind a proxy's path prefix. */
+export const urlOf = (path: string): string => new URL(`.${path}`, location.origin + location.pathname).href;
+
 export const admin = createClient(
   Admin,
   createGrpcWebTransport({
-    baseUrl: new URL('.', location.origin + location.pathname).href,
+    baseUrl: urlOf('/'),
     defaultTimeoutMs: READ_TIMEOUT_MS,
     interceptors: [
       (next) => (request) => {
@@ -98,8 +101,9 @@ export interface Polled<T> {
   error?: ConnectError;
 }
 
-export interface PollOptions extends Scope {
-  intervalMs?: number;
+export interface PollOptions<T> extends Scope {
+  /** A function gets the latest response, and returns `false` if that is final. */
+  intervalMs?: number | ((latest: T) => number | false);
   /** With `false`, there is no call and no response. */
   enabled?: boolean;
 }
@@ -107,12 +111,17 @@ export interface PollOptions extends Scope {
 type Load<T> = (call: CallOptions) => Promise<T>;
 
 /** Describes a repeated call. Its errors are values, so that a message stays while the next attempt runs. */
-export function poll<T>(key: string[], load: Load<T>, options: PollOptions) {
+export function poll<T>(key: string[], load: Load<T>, options: PollOptions<NoInfer<T>>) {
   const { project = '', region = '', intervalMs = POLL_INTERVAL_MS, enabled } = options;
-  return queryOptions({
+  const intervalAfter = ({ data, error }: Polled<T> = {}) => {
+    if (typeof intervalMs === 'number') return intervalMs;
+    return data && !error ? intervalMs(data) : SLOW_INTERVAL_MS;
+  };
+  return queryOptions<Polled<T>>({
     queryKey: [project, region, ...key],
     enabled,
-    refetchInterval: intervalMs,
+    refetchInterval: ({ state }) => intervalAfter(state.data),
+    refetchOnWindowFocus: ({ state }) => intervalAfter(state.data) !== false,
     async queryFn({ signal, queryKey }): Promise<Polled<T>> {
       try {
         return { data: await load({ ...within(options), signal }) };
@@ -126,7 +135,7 @@ export function poll<T>(key: string[], load: Load<T>, options: PollOptions) {
 }
 
 /** Repeats `load` while the component is shown. `key` must have all of its arguments. */
-export function usePoll<T>(key: string[], load: Load<T>, options: PollOptions = {}): Polled<T> {
+export function usePoll<T>(key: string[], load: Load<T>, options: PollOptions<NoInfer<T>> = {}): Polled<T> {
   const route = useRoute();
   const { project = route.project, region = route.region, enabled = true } = options;
   const { data } = useQuery({
@@ -148,7 +157,7 @@ export async function loadStatus(call: CallOptions) {
 }
 
 /** Like `usePoll`, for a call that only an operator may make. Other callers get no response. */
-export const useClusterPoll = <T>(key: string[], load: Load<T>, options: PollOptions = {}) =>
+export const useClusterPoll = <T>(key: string[], load: Load<T>, options: PollOptions<NoInfer<T>> = {}) =>
   usePoll(key, load, { ...UNSCOPED, ...options, enabled: useRights().isOperator });
 
 export const useAccess = () => usePoll(['access'], (call) => admin.getAccess({}, call), UNSCOPED);
@@ -183,7 +192,7 @@ export interface Located<T> {
 }
 
 /** Like `usePoll`, for a call about a room. It asks the other regions too, because only some store each room. */
-export function useAnyRegion<T>(key: string[], load: Load<T>, options?: PollOptions) {
+export function useAnyRegion<T>(key: string[], load: Load<T>, options?: PollOptions<Located<NoInfer<T>>>) {
   const { project } = useRoute();
   const others = useOtherRegions();
   const locate = async (call: CallOptions): Promise<Located<T>> => {

@@ -22,6 +22,9 @@ export function Name({ children, max = NAME_LENGTH_MAX }: { children: string; ma
   return <bdi title={text}>{`${text.slice(0, max - 20)}…${text.slice(-20)}`}</bdi>;
 }
 
+/** Shows a whole text from a client or an agent, with its lines and tabs. */
+export const Text = ({ children }: { children: string }) => <bdi className="text">{children.replaceAll('\r\n', '\n').replace(/[^\n\t]+/g, visible)}</bdi>;
+
 export const RoomLink = ({ room }: { room: string }) =>
   room && (
     <Link to="room" query={{ room }}>

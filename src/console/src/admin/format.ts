@@ -19,9 +19,15 @@ export function time(ms: number | bigint | undefined): string {
   if (!ms) return '';
   const at = new Date(Number(ms));
   const isToday = at.toDateString() === new Date().toDateString();
-  const day = isToday ? '' : `${at.toLocaleDateString('en-GB', { day: 'numeric', month: 'short' })} `;
-  return day + at.toLocaleTimeString('en-GB');
+  return isToday ? clock(ms) : `${day(ms)} ${clock(ms)}`;
 }
+
+export const day = (ms: number | bigint): string => new Date(Number(ms)).toLocaleDateString('en-GB', { day: 'numeric', month: 'short' });
+
+export const clock = (ms: number | bigint): string => new Date(Number(ms)).toLocaleTimeString('en-GB');
+
+/** Formats a delay, in seconds from 1 s. */
+export const short = (ms: number): string => (ms < 1000 ? measured(ms, 'ms') : measured(ms / 1000, 's', 1));
 
 /** Formats a length of time in its two largest units, up to hours. */
 export function lengthOf(seconds: number | bigint): string {

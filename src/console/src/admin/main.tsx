@@ -5,6 +5,7 @@ import { createRoot } from 'react-dom/client';
 
 import '../parts/parts.css';
 import './admin.css';
+import './agents.css';
 import { queries, takeTokenFromLink } from './api';
 import { App } from './App';
 

@@ -27,14 +27,22 @@ export function hashOf(view: string, parameters: Parameters): string {
   return `#/${view}${query && '?'}${query}`;
 }
 
+function parse(hash: string): { view: string; parameters: Parameters } {
+  const [, view = '', query] = /^#\/([^?]*)\??(.*)/.exec(hash) ?? [];
+  return { view, parameters: Object.fromEntries(new URLSearchParams(query)) };
+}
+
+/** Changes one parameter, without a new entry in the browser's history. */
+export function setParameter(name: string, value: string): void {
+  const { view, parameters } = parse(location.hash);
+  changeEntry(history.state, hashOf(view, { ...parameters, [name]: value }));
+}
+
 export function useRoute() {
-  const [, view = '', query] = /^#\/([^?]*)\??(.*)/.exec(useSyncExternalStore(subscribe, () => location.hash)) ?? [];
-  const parameters: Parameters = Object.fromEntries(new URLSearchParams(query));
+  const { view, parameters } = parse(useSyncExternalStore(subscribe, () => location.hash));
   const { project = '', room = '', identity = '', track = '', session = '' } = parameters;
   const region = use(InRegion) ?? parameters.region ?? '';
-  /** Changes one parameter, without a new entry in the browser's history. */
-  const set = (name: string, value: string) => changeEntry(history.state, hashOf(view, { ...parameters, [name]: value }));
-  return { view, parameters, project, region, room, identity, track, session, set };
+  return { view, parameters, project, region, room, identity, track, session, set: setParameter };
 }
 
 /** A text that belongs to the current entry of the browser's history. Back and a reload keep it, and a link to another URL does not. */

@@ -1,6 +1,6 @@
 // Lanes on one time axis. A lane has bars, marks and curves, and says in words what it holds at the cursor.
 
-import { memo, useState, type PointerEvent, type ReactNode } from 'react';
+import { memo, useState, type MouseEvent, type ReactNode } from 'react';
 
 /** Times are milliseconds since 1970. */
 export interface Period {
@@ -30,18 +30,34 @@ const TICKS_MAX = 6;
 const [MINUTE, HOUR, DAY] = [60, 3600, 86_400];
 const TICK_SECONDS = [1, 2, 5, 10, 15, 30, ...[1, 2, 5, 10, 15, 30].map((count) => count * MINUTE), ...[1, 2, 3, 6, 12].map((count) => count * HOUR)];
 
-export function Lanes({ lanes, axis, format }: { lanes: Lane[]; axis: Period; format: (at: number) => string }) {
+interface Props {
+  lanes: Lane[];
+  axis: Period;
+  format: (at: number) => string;
+  /** The time of a second line, such as a player's position. */
+  playhead?: number;
+  /** Gets the time of a click, or that of the cursor on Enter. */
+  pick?: (at: number) => void;
+}
+
+export function Lanes({ lanes, axis, format, playhead, pick }: Props) {
   // A share of the axis.
   const [cursor, setCursor] = useState<number | null>(null);
   const length = axis.to - axis.from;
   const at = axis.from + (cursor ?? 0) * length;
-  const follow = ({ currentTarget, clientX }: PointerEvent) => {
+  const shareAt = ({ currentTarget, clientX }: MouseEvent) => {
     const plot = currentTarget.querySelector('.plot')?.getBoundingClientRect();
-    setCursor(plot && clientX >= plot.left && clientX <= plot.right ? (clientX - plot.left) / plot.width : null);
+    return plot && clientX >= plot.left && clientX <= plot.right ? (clientX - plot.left) / plot.width : null;
   };
+  const click = (event: MouseEvent) => {
+    const share = shareAt(event);
+    if (share !== null) pick?.(Math.round(axis.from + share * length));
+  };
+  const head = playhead !== undefined && covers(axis, playhead) && <i className="playhead" style={{ left: percent(shareOf(playhead, axis)) }} />;
   const line = cursor !== null && <i className="cursor" style={{ left: `${cursor * 100}%` }} />;
   return (
-    <div className="lanes" onPointerMove={follow} onPointerLeave={() => setCursor(null)}>
+    // biome-ignore lint/a11y: The slider does the same for a keyboard.
+    <div className="lanes" onPointerMove={(event) => setCursor(shareAt(event))} onPointerLeave={() => setCursor(null)} onClick={click}>
       <div className="lane ticks">
         <div className="plot">
           {ticksOf(axis).map((tick) => (
@@ -56,6 +72,7 @@ export function Lanes({ lanes, axis, format }: { lanes: Lane[]; axis: Period; fo
             max={POSITIONS}
             value={Math.round((cursor ?? 0) * POSITIONS)}
             onChange={({ target }) => setCursor(target.valueAsNumber / POSITIONS)}
+            onKeyDown={({ key }) => key === 'Enter' && pick?.(Math.round(at))}
             onBlur={() => setCursor(null)}
           />
         </div>
@@ -66,6 +83,7 @@ export function Lanes({ lanes, axis, format }: { lanes: Lane[]; axis: Period; fo
           <div className="label">{lane.label}</div>
           <div className="plot">
             <Plot lane={lane} axis={axis} />
+            {head}
             {line}
           </div>
           <div className="reading">{cursor === null ? lane.summary : (lane.describe?.(at) ?? textAt(lane, at, length / POSITIONS))}</div>
@@ -86,6 +104,11 @@ const shareOf = (at: number, { from, to }: Period) => Math.min(1, Math.max(0, (a
 
 const percent = (share: number) => `${share * 100}%`;
 
+/** The CSS of the part of a period that is on the axis. */
+export function placeOf({ from, to }: Period, axis: Period): { left: string; width: string } {
+  return { left: percent(shareOf(from, axis)), width: percent(shareOf(to, axis) - shareOf(from, axis)) };
+}
+
 /** Returns round times in the browser's time zone. */
 function ticksOf({ from, to }: Period): number[] {
   const shortest = (to - from) / 1000 / TICKS_MAX;
@@ -98,11 +121,10 @@ function ticksOf({ from, to }: Period): number[] {
 /** The cursor moves without drawing this again. */
 const Plot = memo(({ lane: { bars = [], marks = [], curves = [] }, axis }: { lane: Lane; axis: Period }) => {
   const isShown = ({ from, to }: Period) => to >= axis.from && from <= axis.to;
-  const placeOf = ({ from, to }: Period) => ({ left: percent(shareOf(from, axis)), width: percent(shareOf(to, axis) - shareOf(from, axis)) });
   return (
     <>
       {withKeys(bars.filter(isShown), ({ kind, from }) => `${kind} ${from}`).map(([key, bar]) => (
-        <i key={key} className={`bar ${bar.kind}`} title={bar.text} style={placeOf(bar)} />
+        <i key={key} className={`bar ${bar.kind}`} title={bar.text} style={placeOf(bar, axis)} />
       ))}
       {curves.length > 0 && (
         <svg viewBox="0 0 1 1" preserveAspectRatio="none" aria-hidden="true">
