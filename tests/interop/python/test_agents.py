@@ -40,12 +40,15 @@ def cluster():
 class Worker:
     """A worker process of an agent framework, and its job subprocesses."""
 
+    programs = FRAMEWORKS
+
     def __init__(self, framework, *command, within=()):
-        self.command, self.lines = [*within, *FRAMEWORKS[framework], *(command or ["start"])], []
+        self.command, self.lines = [*within, *self.programs[framework], *(command or ["start"])], []
 
     @contextlib.asynccontextmanager
-    async def running(self, url, name):
-        env = os.environ | {"LIVEKIT_URL": url, "LIVEKIT_API_KEY": KEY, "LIVEKIT_API_SECRET": SECRET}
+    async def running(self, url, name, variables=None):
+        """`variables` replaces the API key and its secret in the worker's environment."""
+        env = os.environ | {"LIVEKIT_URL": url} | (variables or {"LIVEKIT_API_KEY": KEY, "LIVEKIT_API_SECRET": SECRET})
         env |= {"LIVEKIT_AGENT_NAME": name, "HEALTH_PORT": str(free_port())}
         # Cached bytecode saves most of a Python worker's startup time.
         env.pop("PYTHONDONTWRITEBYTECODE", None)
