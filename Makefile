@@ -40,8 +40,8 @@ help:
 
 ## Everyday targets
 
-demo: need-rust+node program ## start three local nodes and a call page (REGIONS=3 for three regions)
-	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS))
+demo: need-rust+node program ## start three local nodes, a call page and an agent's call (REGIONS=3 for three regions)
+	$(TARGET)/debug/flotilla demo $(if $(REGIONS),--regions $(REGIONS)) | node tests/interop/js/agents/demo.mjs
 
 check: need-rust ## check formatting and repository rules, and run the unit tests (ONLY=pattern)
 	cargo fmt --all --check
