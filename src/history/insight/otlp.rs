@@ -127,7 +127,14 @@ fn decode<T: prost::Message + Default + serde::de::DeserializeOwned>(
     body: &[u8],
     is_json: bool,
 ) -> Result<T, OtlpError> {
-    let decoded = if is_json {
+    // Protobuf's JSON leaves out an empty list, which these types require.
+    let is_empty = body
+        .iter()
+        .filter(|byte| !byte.is_ascii_whitespace())
+        .eq(b"{}");
+    let decoded = if is_json && is_empty {
+        Ok(T::default())
+    } else if is_json {
         serde_json::from_slice(body).map_err(|error| error.to_string())
     } else {
         T::decode(body).map_err(|error| error.to_string())

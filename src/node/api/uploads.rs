@@ -334,11 +334,12 @@ async fn take_recording(
     let stream = shared.bodies.stream(body, RECORDING_BYTES_MAX);
     let stream = stream.err_into::<axum::BoxError>().and_then(move |bytes| {
         let is_lost = counter.fetch_add(bytes.len(), Ordering::Relaxed) > UNPARSED_BYTES_MAX;
-        std::future::ready(if is_lost {
-            Err("the recording has no part where one must begin".into())
-        } else {
-            Ok(bytes)
-        })
+        async move {
+            // The parser reads until its stream must wait, so a fast client would fill its buffer.
+            tokio::task::yield_now().await;
+            let lost = "the recording has no part where one must begin";
+            (!is_lost).then_some(bytes).ok_or_else(|| lost.into())
+        }
     });
     let limits = (SizeLimit::new().for_field("header", HEADER_BYTES_MAX))
         .for_field(CHAT_HISTORY, CHAT_HISTORY_BYTES_MAX);
