@@ -51,10 +51,10 @@ class Call:
     job: str
 
 
-async def converse(worker, url, room, model_delay=0.1, tool_delay=0.1, project=None, during=None):
+async def converse(worker, url, room, model_delay=0.1, tool_delay=0.1, project=None, during=None, at_end=None):
     """Holds the call as `anna`, and returns once the job's process has ended. The delays apply to her question about the order.
 
-    The coroutine function `during` gets her client after the greeting."""
+    The coroutine function `during` gets her client after the greeting, and `at_end` before she leaves."""
     dispatch = {"agentName": worker.name, "metadata": json.dumps({"model_delay": model_delay, "tool_delay": tool_delay})}
     jwt = (project.signed if project else signed)(sub="anna", video={"roomJoin": True, "room": room}, roomConfig={"agents": [dispatch]})
     async with together(Client(url, room, "anna", jwt=jwt)) as (anna,):
@@ -78,5 +78,7 @@ async def converse(worker, url, room, model_delay=0.1, tool_delay=0.1, project=N
         for sentence in SCRIPT:
             await microphone.capture_frame(rtc.AudioFrame(SENTENCE.tobytes(), SAMPLE_RATE, 1, len(SENTENCE)))
             await listen(repr(sentence))
+        if at_end:
+            await at_end(anna)
     await until(lambda: not psutil.pid_exists(job["pid"]), TIMEOUT, "the job's process ends")
     return call

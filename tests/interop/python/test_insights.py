@@ -1,22 +1,27 @@
 """Real voice agents of both frameworks hold a call with a tool call, and all that they upload is read back."""
 
 import asyncio
+import contextlib
 import io
 
 import av
 import numpy
 import pytest
 from balancer import Balancer
+from cluster import free_port
 from history import soon, storing
 from media import until, without_sdk_logs
 from projects import OK, Project, rpc
 from talkers import AGENT_HERTZ, CALLER_HERTZ, PROGRAMS, TRANSCRIPT, Talker, converse
+from test_balancer_files import balancing, nginx
 from uploads import RECORDING_ON, Insights
 
 pytestmark = pytest.mark.alone("an agent that waits for a CPU drops sound, and has slow turns")
 
 FRAMEWORKS = pytest.mark.parametrize("framework", PROGRAMS)
 SLOW_SECONDS = 2
+# These bytes are near the start of the audio.
+AUDIO_MARK = b"OpusTags"
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +62,7 @@ def sentences(audio):
     return sounds
 
 
-async def assert_uploaded(insights, call):
+async def assert_uploaded(insights, call, has_audio=True):
     async def check():
         transcript = await insights.listed(call.session, "transcript")
         assert list(spoken(transcript)) == TRANSCRIPT
@@ -79,8 +84,9 @@ async def assert_uploaded(insights, call):
         assert sum(int(one["histogram"]["count"]) for one in points) == 3
 
         audio, agent, caller = await insights.file(call.session), ("right", AGENT_HERTZ), ("left", CALLER_HERTZ)
-        assert audio and sentences(audio) == [agent, caller, agent, caller, agent]
-        assert b"Where is my order 4711?" in await insights.file(call.session, fileType="RECORDING_FILE_TYPE_CHAT_HISTORY")
+        assert (audio and sentences(audio)) == ([agent, caller, agent, caller, agent] if has_audio else None)
+        if has_audio:
+            assert b"Where is my order 4711?" in await insights.file(call.session, fileType="RECORDING_FILE_TYPE_CHAT_HISTORY")
 
     await soon(check, 15)
 
@@ -125,15 +131,16 @@ def test_agents_of_both_frameworks_upload_their_calls_without_the_api_secret(clu
 def test_agent_with_an_api_key_uploads_its_call_and_its_words_show_during_it(cluster, room, framework):
     insights = Insights(Project(cluster), 2)
 
-    async def has_greeting(anna):
+    async def has_words(anna):
         async def check():
-            assert list(spoken(await insights.listed(await anna.room.sid, "transcript"))) == TRANSCRIPT[:1]
+            # Node's spans lack the words of `say`, so its greeting comes only with the chat items.
+            assert list(spoken(await insights.listed(await anna.room.sid, "transcript"))) == TRANSCRIPT[framework == "node" :]
 
         await soon(check, 10)
 
     async def scenario():
         async with Talker(framework).running(cluster.url(1), framework) as worker:
-            call = await converse(worker, cluster.url(1), room, model_delay=SLOW_SECONDS, during=has_greeting)
+            call = await converse(worker, cluster.url(1), room, model_delay=SLOW_SECONDS, at_end=has_words)
         await assert_uploaded(insights, call)
         await assert_slow_turn(insights.project, call, "model_ms", framework)
 
@@ -164,40 +171,62 @@ def test_call_is_whole_although_its_node_is_killed_during_it(cluster, room, fram
 
 
 class Tripwire(Balancer):
-    """Leads to node 1, and kills it once it has a request up to the bytes `mark`. Then it leads to node 2."""
+    """Leads to one node. If no node is killed yet, it kills that one once it has a request up to the bytes `mark`."""
 
-    def __init__(self, cluster, mark):
-        super().__init__([cluster.node(1).port])
-        self.cluster, self.mark = cluster, mark
+    def __init__(self, cluster, number, mark):
+        super().__init__([cluster.node(number).port])
+        self.cluster, self.node, self.mark = cluster, cluster.node(number), mark
 
     async def copy(self, reader, writer):
-        node, read = self.cluster.node(1), reader.read
+        read = reader.read
 
         async def read_until_mark(size):
             before, mark, _ = (data := await read(size)).partition(self.mark)
-            if node.killed or not mark:
+            if not mark or any(node.killed for node in self.cluster.nodes):
                 return data
             writer.write(before + mark)
             await asyncio.sleep(0.3)
-            self.add(self.cluster.node(2).port)
-            node.kill()
+            self.node.kill()
             return b""
 
         reader.read = read_until_mark
         await super().copy(reader, writer)
 
 
+async def assert_call_with_a_kill(cluster, framework, room, uploads_url, has_audio=True):
+    async with Talker(framework).running(cluster.url(3), framework, uploads_url=uploads_url) as worker:
+        call = await converse(worker, cluster.url(3), cluster.room_on(3, room))
+    _, survivor = (node.number for node in cluster.nodes if not node.killed)
+    await assert_uploaded(Insights(Project(cluster), survivor), call, has_audio)
+
+
 @pytest.mark.long
 @FRAMEWORKS
-@pytest.mark.parametrize("mark", [b"OpusTags", b"POST /observability/traces/"], ids=["audio", "spans"])
-def test_call_is_whole_although_its_node_is_killed_during_an_upload(cluster, room, framework, mark):
-    front = Tripwire(cluster, mark)
+@pytest.mark.parametrize("upload", ["spans", "audio"])
+def test_node_that_is_killed_during_an_upload_loses_at_most_that_audio(cluster, room, framework, upload):
+    """Neither framework repeats a recording whose connection has broken. No part of it may show then."""
+    front = Tripwire(cluster, 1, AUDIO_MARK if upload == "audio" else b"POST /observability/traces/")
 
     async def scenario():
         await front.start()
-        async with Talker(framework).running(cluster.url(3), framework, uploads_url=front.url) as worker:
-            call = await converse(worker, cluster.url(3), cluster.room_on(3, room))
-        assert cluster.node(1).killed
-        await assert_uploaded(Insights(Project(cluster), 3), call)
+        # The balancer prefers the node with fewer connections.
+        front.open[cluster.node(2).port] = 100
+        await assert_call_with_a_kill(cluster, framework, room, front.url, has_audio=upload != "audio")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.long
+@FRAMEWORKS
+def test_call_is_whole_behind_nginx_although_its_node_is_killed_during_the_audios_upload(cluster, room, framework, tmp_path):
+    async def scenario():
+        port = free_port()
+        changes = {"server_name": f"listen 127.0.0.1:{port}; server_name"}
+        for node in cluster.nodes:
+            await (wire := Tripwire(cluster, node.number, AUDIO_MARK)).start()
+            changes[f"10.0.0.{node.number}:7880"] = wire.url.removeprefix("http://")
+        with contextlib.ExitStack() as stack:
+            await asyncio.to_thread(stack.enter_context, balancing(nginx, cluster, tmp_path, changes))
+            await assert_call_with_a_kill(cluster, framework, room, f"http://127.0.0.1:{port}")
 
     asyncio.run(scenario())

@@ -21,6 +21,7 @@ DISABLED = "data recording is disabled"
 JOB = "AJ_test"
 RECORDINGS = "/observability/recordings/v0"
 BOUNDARY = "boundary-of-the-test"
+FORM = f"multipart/form-data; boundary={BOUNDARY}"
 # OTLP's names for each signal's resources, scopes and items.
 SIGNALS = {
     "traces": ("resourceSpans", "scopeSpans", "spans"),
@@ -76,6 +77,11 @@ def batch(signal, items, scope="test"):
 def multipart(parts):
     head = f"--{BOUNDARY}\r\nContent-Disposition: form-data; name=%b\r\n\r\n".encode()
     return b"".join(head % name.encode() + content + b"\r\n" for name, content in parts.items()) + f"--{BOUNDARY}--\r\n".encode()
+
+
+def recording(session, header=None, **parts):
+    header = {"room_id": session, "job_id": JOB, "duration": 1000, "start_time": {"seconds": int(time.time())}} | (header or {})
+    return multipart({"header": MetricsRecordingHeader(**header).SerializeToString()} | parts)
 
 
 def fields_of(message):
@@ -142,15 +148,13 @@ class Insights(History):
         return await self.post(f"/observability/{signal}/otlp/v0", batch(signal, body) if isinstance(body, list) else body, **options)
 
     async def send_recording(self, session, jwt=None, header=None, **parts):
-        header = {"room_id": session, "job_id": JOB, "duration": 1000, "start_time": {"seconds": int(time.time())}} | (header or {})
-        body = multipart({"header": MetricsRecordingHeader(**header).SerializeToString()} | parts)
-        return await self.post(RECORDINGS, body, f"multipart/form-data; boundary={BOUNDARY}", jwt)
+        return await self.post(RECORDINGS, recording(session, header, **parts), FORM, jwt)
 
     async def offer(self, sample, jwt=None):
         """Sends all uploads of a sample at once, and returns the answers. The last is for the recording."""
         header = {"start_time": {"seconds": sample.started_at}}
-        recording = self.send_recording(sample.session, jwt, header, chat_history=sample.chat_history, audio=sample.audio)
-        return await asyncio.gather(*(self.send(signal, body, jwt=jwt) for signal, body in sample.batches), recording)
+        files = self.send_recording(sample.session, jwt, header, chat_history=sample.chat_history, audio=sample.audio)
+        return await asyncio.gather(*(self.send(signal, body, jwt=jwt) for signal, body in sample.batches), files)
 
     async def answers(self, sample, status, text="", jwt=None):
         answers = await self.offer(sample, jwt)
