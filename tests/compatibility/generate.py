@@ -26,6 +26,7 @@ OTHER_CLIENTS = {
     "test_agent_keeps_its_job_*": "Agents, Python",
     "test_agent_job_restarts_*": "Agents, Python",
     "test_jobs_that_start_slowly_*": "Agents, Python",
+    "test_agents_of_both_frameworks_*": "Agents, Python",
     "test_connect_command_*": "Agents, Python",
     "test_go_sdk_exchanges_media_and_data": "Go",
     "test_go_sdk_subscribes_to_mixed_codecs_and_muted_tracks": "Go",
@@ -45,6 +46,9 @@ OTHER_CLIENTS = {
     "test_livekit_file_for_a_vm_*": "Python",
     "test_livekit_*": "",
     "test_agent_dispatch_tolerates_*": "",
+    "test_job_token_*": "",
+    "test_job_that_asks_for_redaction_*": "",
+    "test_upload_needs_*": "",
     "api_python_sdk": "Python, mock workers",
 }
 INTRODUCTION = """# Compatibility with LiveKit
