@@ -448,13 +448,15 @@ def test_a_settled_conversation_is_not_polled_and_its_player_renews_a_path_and_c
     asyncio.run(scenario())
 
 
-# Notes when the first frame with the transcript and the conversation's lanes has been painted.
+# `opening` resolves once the first frame with the transcript and the conversation's lanes has been painted.
 NOTE_OPENING = """
-window.opened = new Promise(resolve => {
+window.opening = () => new Promise(resolve => {
   const check = () => document.querySelector('.transcript') && document.querySelector('.lane.talk')
     ? setTimeout(() => resolve(performance.now())) : requestAnimationFrame(check);
   requestAnimationFrame(check);
-});"""
+});
+window.opened = location.hash.startsWith('#/call?') && opening();"""
+FOLLOW_LINK = "async url => { const start = performance.now(); location.assign(url); return await opening() - start; }"
 
 
 @pytest.mark.long
@@ -470,11 +472,15 @@ def test_the_page_of_an_hours_call_opens_within_a_second(node: Cluster, room: st
             await let_pass(console, 3600)
             await page.add_init_script(NOTE_OPENING)
             await console.open("call", project=project.id, session=session)
-            times = []
+            url, loads, clicks = page.url, [], []
             for _ in range(5):
-                await page.reload()
-                times.append(round(await page.evaluate("opened")))
-            print(f"an hour's call opens in {times} ms")
+                await page.goto("about:blank")
+                await page.goto(url)
+                loads.append(round(await page.evaluate("opened")))
+                await console.open("calls", project=project.id)
+                await console.shows("#calls", "running")
+                clicks.append(round(await page.evaluate(FOLLOW_LINK, url)))
+            print(f"an hour's call opens in {clicks} ms from the list of calls, and in {loads} ms with the console's start")
             await console.has(1500, ".transcript > li")
             await console.has(600, ".lane .bar.spoken")
             span = [one["spanId"] for one in script.spans if one["name"] == "agent_turn"][250]
@@ -486,7 +492,7 @@ def test_the_page_of_an_hours_call_opens_within_a_second(node: Cluster, room: st
             await page.get_by_label(re.compile("Zoom")).check()
             assert await page.locator(".lane .bar.spoken").count() in (10, 11)
             await console.check_layout("hour-zoomed")
-            assert statistics.median(times) < 1000
+            assert statistics.median(clicks) < 1000 and statistics.median(loads) < 1000
 
     asyncio.run(scenario())
 
