@@ -17,7 +17,7 @@ use flotilla_history::insight::otlp::{self, OtlpError, REQUEST_BYTES_MAX, Signal
 use flotilla_model::id::{ProjectId, UnixMillis};
 use flotilla_signal::proto::MetricsRecordingHeader;
 use flotilla_signal::token;
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use multer::{Constraints, Multipart, SizeLimit};
 use prost::Message as _;
 use tonic::{Code, Status};
@@ -341,6 +341,9 @@ async fn take_recording(
             (!is_lost).then_some(bytes).ok_or_else(|| lost.into())
         }
     });
+    // It also takes the body for incomplete if it gets the first boundary and the end in its second attempt.
+    let pause = futures_util::stream::once(tokio::task::yield_now()).filter_map(async |()| None);
+    let stream = stream.chain(pause);
     let limits = (SizeLimit::new().for_field("header", HEADER_BYTES_MAX))
         .for_field(CHAT_HISTORY, CHAT_HISTORY_BYTES_MAX);
     let mut parts = Recording {
