@@ -3,6 +3,7 @@
 Each table has a row for each name in the server's sources. A row's requests name objects by `$kind`. They are sent with
 the other project's objects, with missing ones, and at last with the caller's own, which shows that they are well formed."""
 
+import asyncio
 import itertools
 import json
 import re
@@ -13,12 +14,12 @@ import aiohttp
 import pytest
 from cluster import ROOT, free_port
 from differential.clients import Signal, Socket, join_query, peer, signal
-from history import History
 from livekit.protocol import agent
 from media import until
 from projects import DENIED, INVALID, NOT_FOUND, OK, OWN_ADDRESSES, RPCS, UNAUTHENTICATED, UNIMPLEMENTED, Project, play, rpc, running
 from test_access import JOIN
 from test_crossings_viewers import at
+from uploads import RECORDING_ON, RECORDINGS, SIGNALS, Insights, Sample, download
 from whip import OPUS, RESTART, create, offer, send
 
 NODES = 3
@@ -115,6 +116,9 @@ RPC = {
     "ListSessions": (VIEWER, [{}, {"identity": "$guest"}, {"room": "$room"}, *({"page": {"search": kind}} for kind in ("$room", "$guest", "$session", "$sid"))]),
     **dict.fromkeys(["GetSession", "ListSessionParticipants", "ListSessionEvents"], (VIEWER, [{"session_id": "$session"}])),
     "GetUsage": (VIEWER, [{"csv": True}]),
+    "GetAgentDelays": (VIEWER, [{"since_ms": 1, "until_ms": 2**42} | name for name in ({}, {"agent_name": "$room"})]),
+    "GetConversation": (MODERATOR, [{"session_id": "$session"}]),
+    "ListAgentRecords": (MODERATOR, [{"session_id": "$session", "signal": signal} for signal in range(3)]),
     "ResendWebhooks": (MODERATOR, [{"numbers": ["$event"]}, {"all": True, "room": "$room"}]),
     "MuteTrack": (MODERATOR, [ANNA | {"track": "$track"}]),
     "RemoveParticipant": (MODERATOR, [*PEOPLE, GUEST | {"revoke_tokens": True}]),
@@ -149,7 +153,7 @@ _numbers = itertools.count(15_550_100)
 def cluster(tmp_path_factory):
     recording = {"directory": str(tmp_path_factory.mktemp("recordings")), "copy_composites": True}
     settings = {"recording": recording, "webhook": OWN_ADDRESSES, "demo": {"enabled": True}, "token_revocation": {"enabled": True}}
-    with running(nodes=NODES, settings=settings) as cluster:
+    with running(nodes=NODES, settings=settings | RECORDING_ON) as cluster:
         yield cluster
 
 
@@ -163,11 +167,11 @@ def routes():
     """Returns the paths in the HTTP port's router, and in those that it merges."""
 
     def body(file, function):
-        return re.search(rf"fn {function}\(.*?^\}}", (ROOT / "src/node" / file).read_text(), re.MULTILINE | re.DOTALL)[0]
+        return re.search(rf"fn {function}(?:<\w+>)?\(.*?^\}}", (ROOT / "src/node" / file).read_text(), re.MULTILINE | re.DOTALL)[0]
 
     top = body("api.rs", "router")
     bodies = [top, *(body(f"api/{module}.rs", "routes") for module in re.findall(r"(\w+)::routes\(", top))]
-    return {path for one in bodies for path in re.findall(r'(?<!permanent\()"((?:/|\{path\}/\{|\{SESSION\}/)[^"]*)"', one)}
+    return {path for one in bodies for path in re.findall(r'(?<!permanent\()"((?:/|\{path\}/\{|\{SESSION\}/|\{FILES_PATH\}/)[^"]*)"', one)}
 
 
 async def register(run, name):
@@ -215,7 +219,9 @@ async def fill(run):
     await run.poll("ListParticipants", lambda listed: len(listed.participants) == 2, room=own["room"])
     await run.poll("ListDispatch", lambda listed: all(job.state.started_at for one in listed.agent_dispatches for job in one.state.jobs))
     _, queued = await rpc(run.cluster, "ListWebhooks", {"room": run.room}, project=project.id)
-    await History(project).shows(own["session"], lambda shown: shown["session"]["ended_at_ms"] and shown["participants"])
+    await Insights(project).shows(own["session"], lambda shown: shown["session"]["ended_at_ms"] and shown["participants"])
+    run.sample = await Insights(project).store(Sample(own["session"], private))
+    await Insights(project, 2).has(run.sample)
     run.own = own
     # An egress id ends in its project, which a missing one keeps.
     run.missing = {kind: re.sub(r".{4}(?=-p_\w+$)|.{4}$", "zzzz", value, count=1) for kind, value in own.items()}
@@ -361,12 +367,15 @@ async def try_agent(run, other, _):
         worker = await register(run, "second")
         await worker.send(update_job={"job_id": names["job"], "status": "JS_FAILED"})
         await worker.send(migrate_job={"job_ids": [names["job"]]})
+        await worker.send(create_job_token={"request_id": "1", "job_id": names["job"], "claims": "{}"})
+        refusal = await worker.next("create_job_token")
+        assert refusal.error and not refusal.token
         # A worker chooses the room of a simulated job, and gets a token for it.
         await worker.send(simulate_job={"room": {"name": run.room, "sid": other.anna.join.room.sid}})
         client = await (await Signal(run).open(JOIN, (await accept(worker)).token)).joined()
-        return client.join.room.sid, [kind for kind, _ in worker.received]
+        return client.join.room.sid, [kind for kind, _ in worker.received], refusal.error
 
-    assert await assert_as_missing(other, "$job", ask) == [run.anna.join.room.sid, []]
+    assert (await assert_as_missing(other, "$job", ask))[:2] == [run.anna.join.room.sid, []]
 
 
 async def try_regions(run, other, path):
@@ -383,7 +392,7 @@ async def try_history(run, other, path):
 
     async def ask(names, project=run.project.id, query=None):
         url = path.format(project=project, session=names["session"])
-        return await History(run.project, 2).get(url, filled(query or {}, names, run))
+        return await Insights(run.project, 2).get(url, filled(query or {}, names, run))
 
     assert (await ask(run.own))[0] == 200
     assert (await assert_as_missing(other, ["$project", "$session"], lambda names: ask(names, names["project"])))[0] == 404
@@ -392,6 +401,31 @@ async def try_history(run, other, path):
     else:
         for query in [{}, {"filter.roomName": "$room"}, {"filter.participantIdentity": "$guest"}][: 3 if path.startswith("/v0") else 1]:
             assert (await assert_as_missing(other, query, lambda names, query=query: ask(names, query=query)))[0] == 200
+
+
+async def try_uploads(run, other, path):
+    async def ask(names):
+        insights, sample = Insights(run.project, 3), Sample(names["session"])
+        if path == RECORDINGS:
+            answer = await insights.send_recording(sample.session, audio=sample.audio)
+        else:
+            answer = await insights.post(path, dict(sample.batches)[path.split("/")[2]])
+        return answer.status, answer.body.decode(errors="replace")
+
+    assert (await ask(run.own))[0] == 200
+    assert (await assert_as_missing(other, "$session", ask))[0] == 404
+
+
+async def try_files(run, other, _):
+    """A file's address is sealed, so it cannot be changed into that of another one."""
+    url = (await Insights(run.project).recording_url(run.own["session"]))["url"]
+    assert (await download(url))[0] == 200 and run.own["session"] not in url
+
+    async def ask(names):
+        status, _, body = await download(f"{url.rpartition('/')[0]}/{names['session']}")
+        return status, body.decode()
+
+    assert (await assert_as_missing(other, "$session", ask))[0] == 403
 
 
 async def try_without_a_token(run, other, path):
@@ -406,6 +440,7 @@ async def try_without_a_token(run, other, path):
 
 
 ENDPOINTS = {
+    **dict.fromkeys([RECORDINGS, *(f"/observability/{name}/otlp/v0" for name in SIGNALS)], try_uploads),
     **dict.fromkeys(["/rtc", "/rtc/v1"], try_signal),
     **dict.fromkeys(["/rtc/validate", "/rtc/v1/validate"], try_validate),
     **dict.fromkeys(["/whip/v1", "/w", "/w/{key}"], try_publishing),
@@ -414,6 +449,8 @@ ENDPOINTS = {
     "/agent": try_agent,
     **dict.fromkeys(["/settings/regions", "/regions/nearest", "/regions/token"], try_regions),
     **dict.fromkeys(["/v0/projects/{project}/sessions", SESSION, "{SESSION}/participants", "{SESSION}/events"], try_history),
+    **{f"{{SESSION}}/{rest}": try_history for rest in ("transcript", "recording-url", *SIGNALS)},
+    "{FILES_PATH}/{{ticket}}": try_files,
     **{f"/api/project/{{project}}/sessions{rest}": try_history for rest in ("", "/", "/{session}")},
     **dict.fromkeys(["/", "/readyz", "/livez", "/demo", "/demo/", "/demo/console", "/demo/assets/{name}"], try_without_a_token),
     **dict.fromkeys(["/demo/api/cluster", "/demo/api/session", "/demo/api/kill"], try_without_a_token),
@@ -465,8 +502,13 @@ def test_objects_of_another_project_answer_as_missing_ones_and_stay_unchanged(cl
             await fill(one)
         before, tokens = await everything(other), [other.token(name) for name in ("anna", other.own["guest"])]
 
-        for path, attempt in ENDPOINTS.items():
-            await attempt(run, other, path)
+        async with asyncio.TaskGroup() as beside:
+            for path, attempt in ENDPOINTS.items():
+                if attempt is try_uploads:
+                    # A node waits 2 s for a session that it does not know.
+                    beside.create_task(attempt(run, other, path))
+                else:
+                    await attempt(run, other, path)
         # These come last, because they revoke tokens, and store the other's names in the caller's own records.
         await walk_rpcs(run, other)
         await walk_api(run, other)
@@ -475,6 +517,7 @@ def test_objects_of_another_project_answer_as_missing_ones_and_stay_unchanged(cl
         await run.must("DeleteRoom")
 
         assert await everything(other) == before
+        await Insights(other.project).has(other.sample)
         for jwt in tokens:
             assert (await other.request("GET", f"/rtc/validate?access_token={jwt}")).status == 200
         await other.must("SendData", data=b"last")
