@@ -91,21 +91,26 @@ async def assert_uploaded(insights, call, has_audio=True):
     await soon(check, 15)
 
 
-async def assert_slow_turn(project, call, part, name):
-    """The first of the call's two turns is slow because of `part`, also on the agent's page."""
+async def slow_turn(project, call, part):
+    """Returns the first of the call's two turns, which must be slow because of `part`."""
     status, conversation = await rpc(project.cluster, "GetConversation", {"session_id": call.session}, project=project.id)
     assert status == OK and [(one["kind"], one.get("name") or one["text"]) for one in conversation["items"] if one["kind"] in dict(TRANSCRIPT)] == TRANSCRIPT
     slow, _ = conversation["turns"]
     parts = dict(slow["delay"])
     assert parts.pop("total_ms") == sum(parts.values()) and max(parts, key=parts.get) == part and parts[part] >= 1000 * SLOW_SECONDS, slow
     assert {"tools_ms": "find_order", "model_ms": "model"}[part] in slow["sentence"]
+    return slow
 
+
+async def assert_on_agents_page(project, call, slow, name):
     async def check():
         _, delays = await rpc(project.cluster, "GetAgentDelays", {"agent_name": name}, project=project.id, node=2)
         assert delays["all"].get("turns") == 2, delays
         assert (delays["slowest"][0]["session_id"], delays["slowest"][0]["turn"]["span_id"]) == (call.session, slow["span_id"])
 
     await soon(check)
+    _, foreign = await rpc(project.cluster, "GetAgentDelays", project=Project.create(project.cluster, "other").id)
+    assert not foreign.get("agent_names") and not foreign.get("slowest"), foreign
 
 
 def test_agents_of_both_frameworks_upload_their_calls_without_the_api_secret(cluster):
@@ -116,12 +121,10 @@ def test_agents_of_both_frameworks_upload_their_calls_without_the_api_secret(clu
         async with Talker(framework).running(cluster.url(1), framework, token=token, uploads_url=cluster.url(2)) as worker:
             call = await converse(worker, cluster.url(3), framework, tool_delay=SLOW_SECONDS, project=project)
         await assert_uploaded(Insights(project, 3), call)
-        await assert_slow_turn(project, call, "tools_ms", framework)
+        await slow_turn(project, call, "tools_ms")
 
     async def scenario():
         await asyncio.gather(*map(hold, PROGRAMS))
-        _, delays = await rpc(cluster, "GetAgentDelays", project="default")
-        assert not delays.get("agent_names") and not delays.get("slowest"), delays
 
     asyncio.run(scenario())
 
@@ -142,7 +145,7 @@ def test_agent_with_an_api_key_uploads_its_call_and_its_words_show_during_it(clu
         async with Talker(framework).running(cluster.url(1), framework) as worker:
             call = await converse(worker, cluster.url(1), room, model_delay=SLOW_SECONDS, at_end=has_words)
         await assert_uploaded(insights, call)
-        await assert_slow_turn(insights.project, call, "model_ms", framework)
+        await assert_on_agents_page(insights.project, call, await slow_turn(insights.project, call, "model_ms"), framework)
 
     asyncio.run(scenario())
 

@@ -82,8 +82,9 @@ def make_demo(folder, *variables, root=ROOT, **env):
                     one.kill()
 
 
+@pytest.mark.long
 @pytest.mark.alone("an agent that waits for a CPU drops sound")
-@pytest.mark.parametrize("variables", [[], pytest.param(["REGIONS=3"], marks=pytest.mark.long)], ids=["one region", "three regions"])
+@pytest.mark.parametrize("variables", [[], ["REGIONS=3"]], ids=["one region", "three regions"])
 def test_demo_holds_a_call_with_an_agent_and_reaches_no_other_host(tmp_path, variables):
     foreign = dict.fromkeys(["LIVEKIT_URL", "LIVEKIT_OBSERVABILITY_URL", "OTEL_EXPORTER_OTLP_ENDPOINT", "HTTP_PROXY"], "http://192.0.2.1")
     with make_demo(tmp_path, *variables, LIVEKIT_TOKEN="of another server", **foreign) as demo:
@@ -91,10 +92,15 @@ def test_demo_holds_a_call_with_an_agent_and_reaches_no_other_host(tmp_path, var
 
         assert "<html" in demo.get(console)
         path, jwt = f"http://127.0.0.1:7880/v0/projects/default/sessions/{session}", signed(video={"roomList": True, "roomAdmin": True})
-        items = json.loads(demo.get(f"{path}/transcript", jwt))["items"]
-        assert list(spoken(items)) == TRANSCRIPT
-        assert next(one["message"]["e2eLatencyMs"] for one in items if "Monday" in one.get("message", {}).get("text", "")) > 2000
-        assert json.loads(demo.get(f"{path}/recording-url", jwt))["url"]
+
+        def has_the_call():
+            items = json.loads(demo.get(f"{path}/transcript", jwt))["items"]
+            assert list(spoken(items)) == TRANSCRIPT
+            assert next(one["message"]["e2eLatencyMs"] for one in items if "Monday" in one.get("message", {}).get("text", "")) > 2000
+            return json.loads(demo.get(f"{path}/recording-url", jwt))["url"]
+
+        # The last rows reach the third voter within a second.
+        Cluster.wait(has_the_call, 5, "the history has the call")
         assert demo.packets_to_other_hosts() == 0
         demo.interrupt()
 

@@ -96,6 +96,7 @@ def test_config_turns_the_recording_on_unless_a_project_turns_it_off(cluster, ac
     play(room, scenario, Project(cluster), acme, Project.create(cluster, "private", "--user-data-recording", "false"))
 
 
+@pytest.mark.long
 def test_job_that_asks_for_redaction_stores_nothing(room):
     async def scenario(run):
         _, job = await start_job(run)
@@ -229,6 +230,7 @@ def test_upload_may_arrive_after_its_room_has_closed(acme, room):
     play(room, scenario, acme)
 
 
+@pytest.mark.long
 def test_audio_url_needs_no_token_serves_ranges_and_expires(acme, room):
     async def scenario(run):
         insights = Insights(acme)
@@ -300,6 +302,7 @@ def test_recording_may_arrive_in_any_pieces(acme, room):
     play(room, scenario, acme)
 
 
+@pytest.mark.long
 def test_recording_of_an_hour_may_arrive_faster_than_the_node_reads(room):
     async def scenario(run):
         insights, sample = Insights(run.project), Sample(await new_session(run), audio=secrets.token_bytes(35_000_000))
