@@ -131,8 +131,7 @@ def test_upload_for_another_projects_room_is_refused(cluster, acme, room):
         mixed, _ = await asyncio.gather(insights.send("traces", items), insights.at(2).answers(Sample(foreign), 404))
 
         assert (mixed.status, json.loads(mixed.body)["partialSuccess"]["rejectedSpans"]) == (200, "2")
-        await insights.shows(own, bool)
-        assert [one["name"] for one in await insights.listed(own, "traces")] == ["own"]
+        await insights.named(own, "traces", "own")
         await Insights(other.project).has_nothing(foreign)
 
     play(room, scenario, acme, Project(cluster))
@@ -278,10 +277,9 @@ def test_json_may_omit_fields_and_have_numbers_as_strings(acme, room, form):
         answers = [await insights.send("traces", [step]), await insights.send("metrics", metrics)]
 
         assert [one.status for one in answers] == [200, 200], answers
-        await insights.shows(session, bool)
-        (stored,), points = await insights.listed(session, "traces"), {one["name"]: one for one in await insights.listed(session, "metrics")}
+        (stored,), (histogram, total) = await insights.named(session, "traces", "step"), await insights.named(session, "metrics", "histogram", "sum")
         assert (stored["attributes"]["tokens"], stored["kind"], stored["status"]) == (7, "SPAN_KIND_CLIENT", "SPAN_STATUS_ERROR")
-        assert set(points) == {"sum", "histogram"} and (points["sum"].get("value"), points["histogram"]["histogram"]["bucketCounts"]) == (7, ["1", "2"]), points
+        assert (total["value"], histogram["histogram"]["bucketCounts"]) == (7, ["1", "2"])
 
     play(room, scenario, acme)
 
@@ -349,6 +347,6 @@ def test_bodies_that_are_invalid_or_past_a_limit_are_refused(acme, room):
         await insights.has_nothing(session)
         assert not await insights.file(session, fileType="RECORDING_FILE_TYPE_CHAT_HISTORY")
         assert (await insights.send("traces", gzip.compress(good.ljust(16 * MIB)), **zipped)).status == 200
-        assert [one["name"] for one in await insights.listed(session, "traces")] == ["kept"]
+        await insights.named(session, "traces", "kept")
 
     play(room, scenario, acme)

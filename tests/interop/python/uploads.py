@@ -167,6 +167,16 @@ class Insights(History):
     async def listed(self, session, route, query=()):
         return await self.items(f"{self.sessions_path}/{session}/{route}", query)
 
+    async def named(self, session, route, *names):
+        """Waits until the session's spans or metric points have exactly these names, and returns them in the order of their names."""
+
+        async def check():
+            items = sorted(await self.listed(session, route), key=lambda one: one["name"])
+            assert tuple(one["name"] for one in items) == names, items
+            return items
+
+        return await soon(check)
+
     async def recording_url(self, session, **query):
         return await self.read(f"{self.sessions_path}/{session}/recording-url", query)
 
