@@ -105,6 +105,10 @@ pub struct Inner {
     progress: Mutex<Progress>,
     erasures: Mutex<erase::Opened>,
     uploads: Mutex<uploads::Uploads>,
+    /// Held while an upload is parsed.
+    parsing: tokio::sync::Mutex<()>,
+    /// One permit for each byte that recordings may buffer.
+    file_memory: Semaphore,
 }
 
 #[derive(Default)]
@@ -152,6 +156,8 @@ impl History {
             progress: Mutex::default(),
             erasures: Mutex::default(),
             uploads: Mutex::default(),
+            parsing: Default::default(),
+            file_memory: Semaphore::new(files::MEMORY_BYTES_MAX),
             parts,
         })))
     }

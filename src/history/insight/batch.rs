@@ -25,6 +25,8 @@ const SMALL_BYTES: usize = 32 << 10;
 const IDLE_MS: u64 = 120_000;
 /// The most that one query unpacks. An hour's call takes about a twentieth of it.
 const UNPACKED_BYTES_MAX: u64 = 2 << 30;
+/// The bases that one query holds at a time. Each node that has stored rows of the session needs two.
+const HELD_BYTES_MAX: usize = 32 << 20;
 /// zstd's default.
 const LEVEL: i32 = 3;
 
@@ -210,7 +212,8 @@ pub(super) async fn unpack(
             while let Ok(item) = items.decode() {
                 visit(row.kind, item);
             }
-            if needed_until.contains_key(&row.key) {
+            let held: usize = plains.values().map(Vec::len).sum();
+            if needed_until.contains_key(&row.key) && held < HELD_BYTES_MAX {
                 plains.insert(&row.key, plain);
             }
             tokio::task::yield_now().await;

@@ -337,24 +337,27 @@ impl<S: Source> Reader<S> {
         Ok(all)
     }
 
-    /// Returns the row with the turns of a job, for its open row.
+    /// Returns the rows with the turns of some jobs of one session, for their open rows.
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub async fn close_turns(&self, open: Row) -> Result<Row, ReadError> {
-        let mut turns = match self.call(&open.session).await {
+    pub async fn close_turns(&self, session: &str, open: Vec<Row>) -> Result<Vec<Row>, ReadError> {
+        let all = match self.call(session).await {
             Err(ReadError::NotFound(_)) => Vec::new(),
             call => self.conversation(&call?).await?.turns,
         };
-        turns.retain(|(job, _)| *job == open.key);
-        let turns = Vec::from_iter(turns.into_iter().map(|(_, turn)| turn));
-        Ok(Row {
-            version: open.version + 1,
-            at: turns.first().map_or(open.at, |turn| turn.start),
-            ended_at: Some(self.now),
-            body: encode(&turns),
-            ..open
-        })
+        let close = |open: Row| {
+            let own = all.iter().filter(|(job, _)| *job == open.key);
+            let turns = Vec::from_iter(own.map(|(_, turn)| turn));
+            Row {
+                version: open.version + 1,
+                at: turns.first().map_or(open.at, |turn| turn.start),
+                ended_at: Some(self.now),
+                body: encode(&turns),
+                ..open
+            }
+        };
+        Ok(open.into_iter().map(close).collect())
     }
 
     /// Returns the delays of the jobs that have ended, of one agent or of all.

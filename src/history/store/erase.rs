@@ -6,7 +6,7 @@ use sqlx::Row as _;
 
 use super::{Result, Sql, Store, StoreError, number};
 use crate::erasure::{Erasures, Traces, blank_session};
-use crate::row::{Kind, Row, Rows, storable};
+use crate::row::{Kind, Row, Rows, Session, storable};
 
 /// Number of identities that one query returns.
 const NAMES_MAX: u64 = 5_000;
@@ -97,7 +97,21 @@ impl Store {
             }
         }
         let stays = || found.rows.iter().filter(|row| row.kind == Kind::STAY);
-        let bars = Rows::from_iter(stays().map(|stay| erasures.bar(stay)));
+        let bars = Rows::from_iter(stays().map(|stay| erasures.bar(stay))).into_vec();
+        // An agent keeps the sid that its room had before two regions merged theirs.
+        let rooms = found.rows.iter().filter(|row| row.kind == Kind::SESSION);
+        let linked = rooms.filter_map(|room| {
+            let bar = &bars[bars
+                .binary_search_by_key(&&room.session, |bar| &bar.session)
+                .ok()?];
+            let body: Session = room.body()?;
+            let sids = body.former.into_iter().chain(body.merged_into);
+            Some(sids.map(|session| Row {
+                session,
+                ..bar.clone()
+            }))
+        });
+        let bars = Rows::from_iter(linked.flatten().chain(bars.iter().cloned()));
         self.write(&bars.into_vec(), erasures).await?;
         for stay in stays() {
             self.erase_stay(stay).await?;

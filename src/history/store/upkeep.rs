@@ -51,6 +51,9 @@ impl Store {
             }))
             .await?;
         }
+        // In a shared database, one node may write an upload while another writes its bar.
+        let barred = "+kind > 15 AND session IN (SELECT session FROM records WHERE kind = 15)";
+        self.delete(|sql| sql.and(barred)).await?;
         // A meter with a term may have come from another region, which must still learn that it has lost it.
         let sealed = "kind = 7 AND ended_at < ? AND region = ? AND version < 4294967296";
         for (region, until) in self.ends_by_region(Kind::SEALED).await? {
@@ -172,13 +175,15 @@ impl Store {
             let before = count;
             for project in self.fetch(Sql::new(projects)).await? {
                 let project: String = project.try_get(0)?;
-                count += match self
-                    .evict_audio(&project, bytes_max - bytes_max / 10)
-                    .await?
-                {
-                    0 => self.evict_day(project, bytes_max).await?,
-                    audio => audio,
-                };
+                let goal = bytes_max - bytes_max / 10;
+                count += self.evict_audio(&project, goal).await?;
+                if count == before {
+                    count += self.evict_day(project.clone(), bytes_max).await?;
+                }
+                // One room that stays open must not make the other projects pay.
+                if count == before {
+                    count += self.evict_uploads(&project, goal).await?;
+                }
                 if count > before {
                     break;
                 }

@@ -4,8 +4,9 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use sqlx::Row as _;
+use sqlx::any::AnyRow;
 
-use super::{REPLY_BYTES_MAX, Result, Sql, Store, decode};
+use super::{REPLY_BYTES_MAX, Result, Sql, Store, decode, number};
 use crate::row::{Kind, Row, storable};
 
 /// Maximum number of jobs that a query for turns covers.
@@ -108,16 +109,49 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes a project's oldest audio, until a local store takes at most `bytes_max`. Returns the number of sessions.
+    /// Deletes a project's oldest audio, until a local store takes at most `bytes_max`. Returns the number of files.
+    /// Audio that still arrives has no row of its file yet, and so stays.
     pub(super) async fn evict_audio(&self, project: &str, bytes_max: u64) -> Result<u64> {
-        let oldest = "SELECT session FROM records WHERE kind = 21 AND project = ? AND name = 'audio' ORDER BY ended_at LIMIT 1";
+        let oldest = "SELECT session, key FROM records AS file WHERE kind = 20 AND project = ? AND name = 'audio' AND EXISTS \
+                      (SELECT 1 FROM records WHERE session = file.session AND kind = 21 AND key = file.key || '/000000') \
+                      ORDER BY ended_at LIMIT 1";
+        let delete = |row: &AnyRow| {
+            let key: String = row.try_get(1)?;
+            let sql = Sql::new(
+                "DELETE FROM records WHERE session = ? AND kind IN (20, 21) AND key >= ? AND key < ?",
+            );
+            Ok(sql
+                .text(row.try_get(0)?)
+                .text(&key)
+                .text(&format!("{key}0")))
+        };
+        self.evict_each(oldest, delete, project, bytes_max).await
+    }
+
+    /// Does the same with all uploads, also of sessions that still run, or that another region has.
+    pub(super) async fn evict_uploads(&self, project: &str, bytes_max: u64) -> Result<u64> {
+        let oldest = "SELECT session, ended_at FROM records WHERE kind >= 16 AND project = ? AND ended_at IS NOT NULL ORDER BY ended_at LIMIT 1";
+        let delete = |row: &AnyRow| {
+            let sql = Sql::new(
+                "DELETE FROM records WHERE session = ? AND +kind >= 16 AND +ended_at <= ?",
+            );
+            Ok(sql.text(row.try_get(0)?).number(number(row, 1)?))
+        };
+        self.evict_each(oldest, delete, project, bytes_max).await
+    }
+
+    async fn evict_each(
+        &self,
+        oldest: &'static str,
+        delete: impl Fn(&AnyRow) -> Result<Sql>,
+        project: &str,
+        bytes_max: u64,
+    ) -> Result<u64> {
         let mut count = 0;
         while self.size().await? > bytes_max
             && let Some(row) = self.fetch(Sql::new(oldest).text(project)).await?.first()
         {
-            let sql =
-                "DELETE FROM records WHERE session = ? AND kind IN (20, 21) AND name = 'audio'";
-            (self.execute(Sql::new(sql).text(&row.try_get::<String, _>(0)?))).await?;
+            self.execute(delete(row)?).await?;
             count += 1;
         }
         Ok(count)

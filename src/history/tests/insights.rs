@@ -331,14 +331,10 @@ pub(super) async fn each_pause_is_split_into_its_causes(store: &Store) {
             .0
     };
     assert_eq!(delays("desk").await.all.turns, 0);
-    let open = store
-        .open_turns("here", END)
-        .await
-        .expect("answers")
-        .remove(0);
+    let open = store.open_turns("here", END).await.expect("answers");
     write(
         store,
-        vec![reader.close_turns(open).await.expect("answers")],
+        reader.close_turns(&call.id, open).await.expect("answers"),
     )
     .await;
     assert_eq!(store.open_turns("here", END).await.expect("answers"), []);
@@ -529,6 +525,22 @@ async fn audio_is_copied_in_small_offers_and_evicted_before_any_session() {
             .len(),
         1
     );
+}
+
+#[tokio::test]
+async fn uploads_without_an_ended_session_evict_no_other_project() {
+    let (_folder, store) = sqlite();
+    let call = begin(&store).await;
+    let (_, mut arriving) = recording(None, &noise(CHUNK_BYTES).repeat(48));
+    arriving.pop();
+    for row in &mut arriving {
+        row.project = "p_other".to_owned();
+        row.session = "RM_open".to_owned();
+    }
+    write(&store, arriving).await;
+    assert_eq!(store.evict(1 << 20).await.expect("answers"), 1);
+    assert!(store.size().await.expect("answers") < 1 << 20);
+    assert!(reader(&store, call.now).call(&call.id).await.is_ok());
 }
 
 #[tokio::test]

@@ -152,15 +152,6 @@ impl Bodies {
             Ok(Some((part, rest)))
         })
     }
-
-    /// Reserves the memory for the buffers of a body that is read piece by piece.
-    pub(super) fn reserve(&self, bytes: usize) -> Result<Share, BodyError> {
-        let mut memory = self.memory.share();
-        memory
-            .grow(bytes)
-            .then_some(memory)
-            .ok_or(BodyError::NoMemory)
-    }
 }
 
 #[cfg(test)]

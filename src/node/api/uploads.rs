@@ -224,15 +224,15 @@ async fn take_batch(
     let history = shared.history.clone();
     let store = async move {
         let mut memory = memory;
-        let uploads =
-            otlp::parse(signal, &unpack(body, &encoding)?, is_json).map_err(
-                |error| match error {
-                    OtlpError::Malformed(_) => invalid(error),
-                    OtlpError::TooLarge(..) => {
-                        Refusal(StatusCode::PAYLOAD_TOO_LARGE, error.to_string())
-                    }
-                },
-            )?;
+        let parse = move || {
+            otlp::parse(signal, &unpack(body, &encoding)?, is_json).map_err(|error| match error {
+                OtlpError::Malformed(_) => invalid(error),
+                OtlpError::TooLarge(..) => {
+                    Refusal(StatusCode::PAYLOAD_TOO_LARGE, error.to_string())
+                }
+            })
+        };
+        let uploads = history.parse(parse).await??;
         if !memory.grow(uploads.values().map(otlp::Upload::bytes).sum()) {
             return Err(BodyError::NoMemory.into());
         }
@@ -325,10 +325,7 @@ async fn take_recording(
     }
     let boundary =
         multer::parse_boundary(header_text(headers, header::CONTENT_TYPE).unwrap_or_default())?;
-    let memory = (shared.bodies).reserve(length.min(shared.history.file_memory() as u64) as usize);
-    let admitted = check_setting(shared, &project)
-        .map_err(Refusal::from)
-        .and_then(|()| Ok(memory?));
+    let setting = check_setting(shared, &project);
     let unparsed = Arc::new(AtomicUsize::new(0));
     let counter = unparsed.clone();
     let stream = shared.bodies.stream(body, RECORDING_BYTES_MAX);
@@ -356,10 +353,12 @@ async fn take_recording(
     };
     let history = shared.history.clone();
     let store = async move {
-        let stored = match admitted {
-            Ok(_memory) => parts.store(&history, &project).await,
-            Err(refusal) => Err(refusal),
+        let stored = async {
+            setting?;
+            let _memory = history.reserve_file(length).await?;
+            parts.store(&history, &project).await
         };
+        let stored = stored.await;
         // A client reads the answer only once it has sent all. A broken connection would hide the reason.
         if stored
             .as_ref()

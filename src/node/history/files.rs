@@ -1,6 +1,7 @@
 //! Writes, reads and deletes the files of agents' recordings, and makes their short-lived addresses.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,6 +16,7 @@ use object_store::buffered::BufWriter;
 use object_store::path::Path;
 use object_store::{Attribute, Attributes, ObjectStoreExt as _};
 use tokio::io::AsyncWriteExt as _;
+use tokio::sync::SemaphorePermit;
 
 use super::{History, Inner, Reader, UploadError};
 use crate::clock::wall_clock_ms;
@@ -26,6 +28,13 @@ pub const FILES_PATH: &str = "/observability/files";
 pub const PIECE_BYTES: usize = 16 * CHUNK_BYTES;
 /// The smallest part that S3 takes.
 const PART_BYTES: usize = 5 << 20;
+
+/// The memory for the buffers of all recordings that arrive.
+pub(super) const MEMORY_BYTES_MAX: usize = 64 << 20;
+/// How long a recording waits for that memory. The frameworks wait a quarter of an hour for their answer.
+const MEMORY_TIMEOUT: Duration = Duration::from_mins(2);
+/// The longest time for a file. After an hour, the leader takes its object for that of a failed upload.
+const UPLOAD_MS_MAX: u64 = 45 * 60_000;
 
 /// One file while it arrives.
 pub struct FileWriter {
@@ -40,14 +49,22 @@ fn failed(error: &object_store::Error) -> String {
 }
 
 impl History {
-    /// Returns the most memory that the upload of a recording takes.
-    #[must_use]
-    pub fn file_memory(&self) -> usize {
-        if self.parts.objects.is_some() {
+    /// Waits until the buffers of a recording of `length` bytes fit into the memory of all.
+    ///
+    /// # Errors
+    /// That has taken too long.
+    pub async fn reserve_file(&self, length: u64) -> Result<SemaphorePermit<'_>, UploadError> {
+        let most = if self.parts.objects.is_some() {
             3 * PART_BYTES
         } else {
             4 * PIECE_BYTES
-        }
+        };
+        let permits = self
+            .file_memory
+            .acquire_many(length.min(most as u64) as u32);
+        let permits = tokio::time::timeout(MEMORY_TIMEOUT, permits).await;
+        let busy = || UploadError::Unavailable("this node receives too many recordings".to_owned());
+        permits.ok().and_then(Result::ok).ok_or_else(busy)
     }
 
     /// Begins a file. `like` is what [`Self::admit`] has returned.
@@ -152,6 +169,9 @@ impl FileWriter {
     /// # Errors
     /// See [`UploadError`]. Call [`Self::abort`] then.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), UploadError> {
+        if self.row.ended_at < wall_clock_ms().checked_sub(UPLOAD_MS_MAX) {
+            return Err(UploadError::Unavailable("it takes too long".to_owned()));
+        }
         if let Some(object) = &mut self.object {
             self.row.bytes_out += bytes.len() as u64;
             return (object.put(bytes).await)

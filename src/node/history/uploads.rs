@@ -1,6 +1,6 @@
 //! Takes what agents upload: checks the session, stores the rows on two voters, and sums up each job's turns.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use super::copy::{FIRST_LOG_VERSION, client};
-use super::{History, Inner};
+use super::{History, Inner, Reader};
 use crate::clock::wall_clock_ms;
 use crate::mesh::proto::OfferRequest;
 
@@ -209,18 +209,30 @@ impl History {
             // A row stays open after a failure, and other tasks report the store's faults.
             let open = store.open_turns(&self.parts.region, now - TURNS_DELAY_MS);
             let open = super::copy::within(TURNS_INTERVAL, open).await;
+            let state = self.group().state();
+            let mut ended = BTreeMap::<_, Vec<_>>::new();
             for row in open.unwrap_or_default() {
-                let state = self.group().state();
-                if state
-                    .job(&JobId(row.key.clone()))
-                    .is_none_or(|view| view.job.has_ended())
-                {
-                    let project = ProjectId::parse(&row.project);
-                    let closed = self.read(&project, async |reader| reader.close_turns(row).await);
-                    self.queue.push(Vec::from_iter(closed.await));
+                if (state.job(&JobId(row.key.clone()))).is_none_or(|view| view.job.has_ended()) {
+                    let id = (ProjectId::parse(&row.project), row.session.clone());
+                    ended.entry(id).or_default().push(row);
                 }
             }
+            for ((project, session), rows) in ended {
+                let close = async move |reader: Reader| reader.close_turns(&session, rows).await;
+                self.queue
+                    .push(self.read(&project, close).await.unwrap_or_default());
+            }
         }
+    }
+
+    /// Runs `work` beside the history's thread, and one at a time, because a large request takes long and much memory.
+    pub async fn parse<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, UploadError> {
+        let _turn = self.parsing.lock().await;
+        let done = self.parts.runtime.spawn_blocking(work).await;
+        done.map_err(|error| UploadError::Unavailable(error.to_string()))
     }
 }
 
