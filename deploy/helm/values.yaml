@@ -68,6 +68,14 @@ monitoring:
     # Grafana's sidecar loads ConfigMaps with this label.
     labels: { grafana_dashboard: "1" }
 
+# An existing service account, for example one with a cloud role for `recording.storage`. Pods get no token for the Kubernetes API.
+serviceAccountName: ""
+
+history:
+  # An existing Secret with the URL of a PostgreSQL database. See docs/history.md.
+  databaseSecret: { name: "", key: url }
+
+podLabels: {}
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

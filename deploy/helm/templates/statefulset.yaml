@@ -13,7 +13,8 @@ spec:
     matchLabels: {{- include "flotilla.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "flotilla.labels" . | nindent 8 }}
+      # The chart's own labels win, because its selectors need them.
+      labels: {{- merge (include "flotilla.labels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
       annotations:
         # A changed configuration restarts the pods one by one. Scaling restarts none.
         checksum/config: {{ toYaml .Values.config | sha256sum | quote }}
@@ -24,6 +25,9 @@ spec:
       {{- if .Values.hostNetwork }}
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ . | quote }}
       {{- end }}
       automountServiceAccountToken: false
       # Service links would set variables that start with FLOTILLA_.
@@ -71,6 +75,12 @@ spec:
             # DNS may still hold the pod's previous address at its start.
             - name: FLOTILLA_CLUSTER_RELAY_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
+            {{- with .Values.history.databaseSecret }}
+            {{- if .name }}
+            - name: FLOTILLA_HISTORY_DATABASE_URL
+              valueFrom: { secretKeyRef: { name: {{ .name | quote }}, key: {{ .key | quote }} } }
+            {{- end }}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
