@@ -11,10 +11,13 @@ Nodes run on core 0 and clients on core 1, unless a scenario says otherwise.
 
 import base64
 import collections
+import itertools
 import json
 import math
 import os
+import random
 import signal
+import sqlite3
 import statistics
 import subprocess
 import sys
@@ -544,16 +547,16 @@ def messages(server="flotilla", nodes=3, rooms=60, rates=((2, 1), (10, 0)), seco
             )
 
 
-def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit_delay="40ms", regions=1):
+def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit_delay="40ms", regions=1, retention="7d"):
     """Runs the profile `calls` of the `flotilla-load` beside FLOTILLA_BIN, at each of `rates` calls a second.
 
     CPU per call is that of all nodes and of LiveKit's Redis. It includes the audio, and excludes the cost at rest.
-    Each of the `regions` has `nodes` nodes, and all calls are in the first.
+    Each of the `regions` has `nodes` nodes, and all calls are in the first. `retention=0` turns the history off.
     """
     for rate in rates:
         with Network() as network:
-            servers = Servers(network, [f"region{index // nodes}" for index in range(nodes * regions)],
-                              {"limit": {"commit_delay": commit_delay}}, cores, server)
+            config = {"limit": {"commit_delay": commit_delay}, "history": {"retention": retention}}
+            servers = Servers(network, [f"region{index // nodes}" for index in range(nodes * regions)], config, cores, server)
 
             def region_cpu():
                 groups = ([*servers.nodes[first:first + nodes], servers.redis] for first in firsts)
@@ -579,8 +582,38 @@ def calls(server="flotilla", nodes=3, rates=(10,), seconds=15, cores="0", commit
                 **{name: [round(value, 1) for value in result[name].values()]
                    for name in ("join_ms", "first_packet_ms", "change_ms", "latency_ms")},
                 **{name: result[name] for name in ("delivered_percent", "generator_cpu_percent", "errors")},
-                warnings=servers.warnings(),
+                memory_mb=servers.memory_mb(), warnings=servers.warnings(),
             )
+
+
+def history(sizes=(100_000, 1_000_000), lookups=200):
+    """Finds a caller with three calls through the session API, among each number of sessions.
+
+    The node's file gets copies of the rows of one real call, under other sids and identities.
+    """
+    with Network() as network:
+        servers = Servers(network, ["region0"], {"history": {"max_disk_mb": 100_000}})
+        start_generator(network, servers.urls, "calls", {"call-rate": 1, "seconds": 1}).wait()
+        time.sleep(3)
+        file = sqlite3.connect(network.folder / "data0/history/history.db", timeout=60)
+        file.execute("CREATE TEMP TABLE one AS SELECT * FROM records WHERE session = (SELECT max(session) FROM records)")
+        copy = """
+            WITH RECURSIVE numbers(n) AS (SELECT ?1 UNION ALL SELECT n + 1 FROM numbers WHERE n + 1 < ?2)
+            INSERT INTO records SELECT -64 * n - one.rowid, printf('RM_%012x', n * 2654435761 % (1 << 48)), kind, key, version, project,
+                region, iif(kind = 2, printf('caller-%d-%d', one.rowid, n / 3), name), at - n, ended_at - n, bytes_in, bytes_out, body, detail
+            FROM numbers, one"""
+        (stay,) = file.execute("SELECT min(rowid) FROM one WHERE kind = 2").fetchone()
+        for first, size in itertools.pairwise([0, *sizes]):
+            with file:
+                file.execute(copy, (first, size))
+            file.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            times = []
+            for caller in random.sample(range(size // 3), lookups):
+                begun = time.monotonic()
+                assert len(servers.sessions(f"filter.participantIdentity=caller-{stay}-{caller}")) == 3
+                times.append((time.monotonic() - begun) * 1e3)
+            (rows,) = file.execute("SELECT count(*) FROM one").fetchone()
+            report(sessions=size, rows_per_session=rows, lookup_ms=median_and_max(times), memory_mb=servers.memory_mb())
 
 
 def check():
@@ -611,7 +644,7 @@ def check():
     sys.exit(not has_passed)
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, meeting, kill, gateway, flash, chat, calls, messages, shards, idle, overload]}
+SCENARIOS = {scenario.__name__: scenario for scenario in [check, viewers, audience, meeting, kill, gateway, flash, chat, calls, history, messages, shards, idle, overload]}
 
 
 def parse_value(text):

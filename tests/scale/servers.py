@@ -145,6 +145,12 @@ class Servers:
                 counts[re.sub(r"\d+|\{.*?\}| \w+=.*", "", warning)[:110]] += 1
         return dict(counts.most_common(4))
 
+    def sessions(self, query):
+        """Lists sessions through the session API of the first node."""
+        url = f"http://{SERVER_ADDRESS}:{SIGNAL_PORT}/v0/projects/default/sessions?{query}"
+        request = urllib.request.Request(url, headers={"Authorization": f"Bearer {access_token('', roomList=True)}"})
+        return json.load(HTTP.open(request, timeout=30))["items"]
+
     def room_service(self, method, **body):
         """Calls LiveKit's RoomService on the first node."""
         token = access_token("", roomAdmin=True, roomList=True, room=body.get("room", ""))
