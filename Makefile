@@ -127,7 +127,7 @@ page: $(PAGE) ## build the console and the demo page
 
 ## Parts and longer runs with root or system packages
 
-setup: need-node+python ## install the Debian packages and SDKs for `make test-system`
+setup: need-node+python+go ## install the Debian packages and SDKs for `make test-system`
 	tests/setup.sh system sdks
 
 unit-system: setup build ## run the Rust tests in `system` modules, harness unit tests and doc tests

@@ -12,6 +12,7 @@ port: 7880
 # The same over HTTPS. Remove this section and `turn` if a load balancer ends TLS.
 tls:
   port: 443
+  # Instead of these files, `acme: { domains: [NAME] }` makes the cluster order and renew a certificate.
   cert_file: /etc/flotilla/fullchain.pem
   key_file: /etc/flotilla/privkey.pem
 

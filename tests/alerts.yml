@@ -245,3 +245,24 @@ tests:
       - expr: *firing
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="FlotillaHistoryEvicting", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_acme_failed_orders{job="flotilla-bad", cause="challenge"}', values: 1x9 0x10 }
+      - { series: 'flotilla_acme_failed_orders{job="flotilla-bad", cause="rate_limited"}', values: 0x9 4x10 }
+      - { series: 'flotilla_acme_failed_orders{job="flotilla-brief", cause="unreachable"}', values: 0x12 1 2 2 0x4 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaCertificateOrderFailing", job="flotilla-bad"}', value: 1 }]
+
+  - interval: 1m
+    input_series:
+      - { series: 'flotilla_backup_age_seconds{job="flotilla-bad"}', values: 6000+60x20 }
+      - { series: 'flotilla_backup_interval_seconds{job="flotilla-bad"}', values: 3600x20 }
+      - { series: 'flotilla_backup_age_seconds{job="flotilla-good"}', values: 2700+60x20 }
+      - { series: 'flotilla_backup_interval_seconds{job="flotilla-good"}', values: 3600x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="FlotillaBackupTooOld", job="flotilla-bad"}', value: 1 }]

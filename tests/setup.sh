@@ -3,7 +3,7 @@
 #
 #   setup.sh python   the Python SDK and pytest, inside the repository
 #   setup.sh sdks     all Python and JavaScript SDKs, inside the repository
-#   setup.sh system   Debian packages for `make test-system`; needs root if one is missing
+#   setup.sh system   Debian packages and Pebble for `make test-system`; needs Go, and root if a package is missing
 #   setup.sh long     additional Debian packages, OkHttp, an S3 server and applications for `make test-long`; needs root and micromamba
 #   setup.sh deploy   Debian packages and the Python SDK for `make deploy-check`; needs root if one is missing
 #   setup.sh bench    additional Debian packages for `make bench`; needs root if one is missing
@@ -129,6 +129,14 @@ install_applications() {
   npm_install "$js/element-call"
 }
 
+install_pebble() {
+  local module=github.com/letsencrypt/pebble/v2/cmd/pebble@v2.10.3
+  grep -qsxF "$module" "$venv/pebble/installed" && return
+  echo "installing $module into $venv/pebble"
+  GOBIN=$PWD/$venv/pebble go install "$module"
+  echo "$module" >"$venv/pebble/installed"
+}
+
 install_linters() {
   local folder=tests/lint
   install_packages shellcheck:shellcheck
@@ -151,6 +159,8 @@ for part in "${@:?name python, sdks, system, long, deploy, bench, lint or releas
     install_packages chromium:chromium firefox-esr:firefox-esr openssl:openssl certutil:libnss3-tools \
       ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs losetup:mount tcpdump:tcpdump ps:procps curl:curl \
       redis-server:redis-server '/usr/lib/postgresql/*/bin/initdb:postgresql' prometheus:prometheus shellcheck:shellcheck
+    install_python_sdk
+    install_pebble
     ;;
   long)
     # Firefox decodes H.264 with the libraries of FFmpeg.

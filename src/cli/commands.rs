@@ -20,6 +20,7 @@ pub(crate) mod admin;
 mod cluster;
 pub(crate) mod dev;
 mod doctor;
+mod generate;
 mod keys;
 mod livekit;
 #[cfg(test)]
@@ -99,6 +100,8 @@ enum Command {
 
 #[derive(Subcommand)]
 enum ConfigCommand {
+    /// Write the configuration and the secrets of a new cluster with TLS, and print the next steps.
+    Generate(generate::GenerateArgs),
     /// Check a configuration as a start does, without opening its ports, and list its settings and the keys that have no effect.
     Check {
         /// A Flotilla or LiveKit configuration file.
@@ -270,6 +273,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         Command::Demo(args) => demo::run(args),
         Command::Start(args) => start(args.load(&[])?, BootstrapMode::Never, &args),
         Command::Single(args) => livekit::single(&args),
+        Command::Config(ConfigCommand::Generate(args)) => generate::run(&args),
         Command::Config(ConfigCommand::Check { file, mut config }) => {
             // `LIVEKIT_CONFIG` would take precedence over the file.
             if file.is_some() {

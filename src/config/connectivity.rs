@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::file::Tls;
 use super::value::Period;
-use super::{ConfigError, TlsFiles, access};
+use super::{AcmeConfig, ConfigError, TlsFiles, access};
 
 /// Default lifetime of credentials for an external TURN server, in seconds, as in LiveKit.
 const EXTERNAL_TTL_S: u32 = 4 * 3600;
@@ -38,6 +38,8 @@ pub struct Connectivity {
     pub tls_port: u16,
     /// Certificates for all TLS ports.
     pub certificates: Vec<TlsFiles>,
+    /// A further one, which the cluster orders itself.
+    pub acme: Option<AcmeConfig>,
     /// Trusted proxies. Their connections to any client TCP port must start with a PROXY header.
     pub proxies: Vec<Network>,
     /// The embedded TURN server.
@@ -140,6 +142,7 @@ struct TlsSection {
     port: Option<u16>,
     cert_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
+    acme: AcmeConfig,
 }
 
 #[derive(Deserialize, Default)]
@@ -212,9 +215,9 @@ impl Connectivity {
             .filter_map(Network::parse);
         (turn.proxy_protocol_trusted_cidrs).get_or_insert_with(|| loopback.collect());
         let mut certificates = Vec::from_iter(files("tls", tls.cert_file, tls.key_file)?);
-        let tls_port = tls
-            .port
-            .unwrap_or(if certificates.is_empty() { 0 } else { 443 });
+        let acme = tls.acme.resolve()?;
+        let has_none = certificates.is_empty() && acme.is_none();
+        let tls_port = tls.port.unwrap_or(if has_none { 0 } else { 443 });
         let turn = Some(turn).filter(|turn| turn.enabled);
         if let Some(turn) = &turn {
             turn.check()?;
@@ -230,16 +233,23 @@ impl Connectivity {
                     turn.key_file.clone(),
                 )?);
                 require(
-                    !certificates.is_empty(),
+                    !certificates.is_empty() || acme.is_some(),
                     "turn.tls_port",
-                    "needs turn.cert_file, tls.cert_file or turn.external_tls",
+                    "needs turn.cert_file, tls.cert_file, tls.acme or turn.external_tls",
                 )?;
             }
         }
         require(
-            tls_port == 0 || !certificates.is_empty(),
+            tls_port == 0 || !certificates.is_empty() || acme.is_some(),
             "tls.port",
-            "needs tls.cert_file and tls.key_file",
+            "needs tls.acme, or tls.cert_file and tls.key_file",
+        )?;
+        require(
+            acme.is_none()
+                || tls_port != 0
+                || turn.as_ref().is_some_and(TurnConfig::terminates_tls),
+            "tls.acme",
+            "needs tls.port or turn.tls_port, which the authority must reach as port 443",
         )?;
         require(
             !rtc.force_tcp || rtc.tcp_port != Some(0),
@@ -281,6 +291,7 @@ impl Connectivity {
                 .map_or(TARGET_LATENCY, |period| period.0),
             tls_port,
             certificates,
+            acme,
             proxies: file.proxy_protocol_trusted_cidrs,
             turn,
             turn_servers: rtc
@@ -525,6 +536,16 @@ mod tests {
                 "rtc.force_tcp",
             ),
             ("tls: {port: 443}", "tls.port"),
+            (
+                "tls: {acme: {domains: ['*.example.org']}}",
+                "tls.acme.domains",
+            ),
+            ("tls: {acme: {domains: [192.0.2.1]}}", "tls.acme.domains"),
+            (
+                "tls: {acme: {domains: [a.org], directory_url: 'http://a'}}",
+                "tls.acme.directory_url",
+            ),
+            ("tls: {port: 0, acme: {domains: [a.org]}}", "tls.acme"),
             ("rtc: {force_tcp: true, tcp_port: 0}", "rtc.force_tcp"),
             (
                 "rtc: {turn_servers: [{host: a, port: 1}]}",

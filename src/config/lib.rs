@@ -10,7 +10,9 @@ use std::time::Duration;
 use thiserror::Error;
 
 pub mod access;
+mod acme;
 mod addresses;
+mod backup;
 mod bus;
 mod cluster;
 mod codecs;
@@ -34,7 +36,9 @@ mod tree;
 mod value;
 pub mod yaml;
 
+pub use acme::{AcmeConfig, domain as acme_domain};
 pub use addresses::{AddressConfig, ExternalIp};
+pub use backup::BackupConfig;
 pub use bus::{BusConfig, RedisConfig, RedisLogin, RedisTls, RedisTopology};
 pub use cluster::ClusterConfig;
 use cluster::parse_cluster;
@@ -276,6 +280,8 @@ pub struct Config {
     pub bus: Option<BusConfig>,
     /// The history of calls.
     pub history: HistoryConfig,
+    /// The scheduled backups.
+    pub backup: Option<BackupConfig>,
     /// TLS between nodes.
     pub cluster_tls: Option<TlsFiles>,
     /// Listen address of the admin service.
@@ -455,6 +461,7 @@ impl Config {
             .clone()
             .or(file.region.clone())
             .unwrap_or_else(|| "default".into());
+        let services = Services::new(services, &keys, &mut ignored)?;
         Ok(Self {
             node_id: range(
                 "cluster.node_id",
@@ -489,7 +496,8 @@ impl Config {
                 None => bind_addresses.clone(),
             },
             connectivity,
-            services: Services::new(services, &keys, &mut ignored)?,
+            backup: BackupConfig::new(root.typed()?, services.recording.storage.is_some())?,
+            services,
             bind_addresses,
             shared_port: file.shared_port,
             keys,

@@ -26,6 +26,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+pub mod acme;
 pub mod audience;
 pub mod autopilot;
 pub mod backup_region;

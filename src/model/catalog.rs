@@ -48,6 +48,9 @@ pub enum EntryKind {
     /// See [`Erasure`].
     #[cbor(n(8), tag(19))]
     Erasure,
+    /// A certificate of the cluster, or its account and orders. It is a [`Value::Opaque`].
+    #[cbor(n(9), tag(19))]
+    Acme,
 }
 
 impl fmt::Display for EntryKind {
@@ -62,6 +65,7 @@ impl fmt::Display for EntryKind {
             Self::Webhook => "webhook",
             Self::AdminToken => "admin token",
             Self::Erasure => "erasure",
+            Self::Acme => "ACME record",
         })
     }
 }

@@ -41,10 +41,18 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(policy: AddressPolicy, proxies: Arc<Proxies>) -> Self {
+        Self::trusting(tls::Trust::System, policy, proxies)
+    }
+
+    pub(crate) fn trusting(
+        trust: tls::Trust,
+        policy: AddressPolicy,
+        proxies: Arc<Proxies>,
+    ) -> Self {
         Self {
             policy,
             proxies,
-            tls: Arc::new(tls::client_builder(tls::Trust::System).with_no_client_auth()),
+            tls: Arc::new(tls::client_builder(trust).with_no_client_auth()),
         }
     }
 

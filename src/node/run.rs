@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
 use crate::api::admin;
+use crate::api::listeners::acme::Acme;
 use crate::api::listeners::tls::Certificates;
 use crate::bus::{Bus, DurableCatalog, Redis, Runner};
 use crate::connector::AddressPolicy;
@@ -98,6 +99,7 @@ struct Start {
     addresses: Addresses,
     metrics: Arc<Metrics>,
     keys: Keys,
+    certificates: Arc<Certificates>,
     /// The runtime of the history.
     background: ClientRuntime,
     admin_access: admin::AdminAccess,
@@ -167,10 +169,15 @@ impl Node {
         }
         let redis = Redis::of(&config, bootstrap == BootstrapMode::IfNew)?;
         History::check(&config.history)?;
+        Acme::check(config.connectivity.acme.as_ref())?;
         host::leave_root(&config)?;
         host::check_recording_directory(&config)?;
         let temporary_state = host::temporary_state(&config)?;
         if let Some(folder) = &temporary_state {
+            anyhow::ensure!(
+                config.connectivity.acme.is_none(),
+                "tls.acme needs cluster.data_dir: otherwise each start would order a certificate, until the authority refuses"
+            );
             config.data_dir = folder.path().join("data");
         }
         let admin_access = api::admin_access_with_token(&config, ports.admin.local_addr()?)?;
@@ -181,6 +188,7 @@ impl Node {
         config.keys.clear();
         let start = Start {
             keys,
+            certificates: ports.clients.certificates.clone(),
             background: ClientRuntime::for_history()?,
             late: Arc::default(),
             admin_access,
@@ -230,6 +238,7 @@ impl Node {
                 arriving,
             ),
         );
+        clients.spawn(&mut tasks, member.acme.clone().run().map(Ok));
         (start.background).spawn(&mut tasks, member.history.clone().run().map(Ok));
         let media = Media::start(&start, &member, ports.media, &clients)?;
         drop(stop_early_admin);
@@ -584,6 +593,7 @@ pub async fn check(config: &Config) -> anyhow::Result<()> {
     ports::check_distinct(config)?;
     Redis::of(config, false)?;
     History::check(&config.history)?;
+    Acme::check(config.connectivity.acme.as_ref())?;
     let mut public = Vec::from_iter(external_ip::discover(config).await?);
     public.extend(&config.node_ips);
     if public.is_empty() || config.addresses.external_ip.is_some() {

@@ -251,6 +251,13 @@ metrics! {
             counter("flotilla_history_sessions_evicted_total", "Sessions that this node has deleted, or whose audio it has, at `history.max_disk_mb`");
         pub agent_uploads: Counters =
             counters("flotilla_agent_uploads_total", "Requests of agents with spans, logs, metrics or a recording: stored, refused or unavailable", &["result"]);
+        pub certificate_expiry: IntGauge =
+            gauge("flotilla_acme_certificate_expiry_timestamp_seconds", "When the certificate of `tls.acme` expires; 0 without one");
+        pub certificate_failures: Gauges =
+            gauges("flotilla_acme_failed_orders", "Orders of that certificate that have failed in a row, under the cause of the last one", &["cause"]);
+        pub backup_age: IntGauge =
+            gauge("flotilla_backup_age_seconds", "Age of the newest scheduled backup, on the nodes that take them; since 1970 without any");
+        pub backup_interval: IntGauge = gauge("flotilla_backup_interval_seconds", "The value of `backup.interval`");
         pub links_detoured: IntGauge = gauge("flotilla_links_detoured", "Nodes reached over a detour because the direct link is down");
         pub region_links_detoured: IntGauge = gauge("flotilla_region_links_detoured", "Nodes in other regions reached over a detour");
         pub region_records_imported: IntCounter =

@@ -3,7 +3,7 @@
 import re
 import time
 
-from machines import DEPLOY, FOLDER, KEY, ROOT, SECRET, WAIT
+from machines import DEPLOY, FOLDER, KEY, SECRET, WAIT
 from machines import Call, Machine, api, http, prepare_host, require, shell, step, until
 
 machines = [Machine(number) for number in (1, 2, 3)]
@@ -64,8 +64,10 @@ def three_machines():
         $new -CA ca.pem -CAkey ca.key -subj /CN=rtc -addext subjectAltName=DNS:rtc.example.org \
             -addext basicConstraints=CA:FALSE -keyout privkey.pem -out fullchain.pem
         install -m 640 fullchain.pem privkey.pem /etc/flotilla""")
-    guide = (ROOT / "docs/deployment.md").read_text()
-    first.run(re.search(rf"cat >{CONFIG}.*?\nEND\n", guide, re.DOTALL)[0])
+    names = " ".join(machine.name for machine in machines)
+    first.run(f"flotilla config generate --domain rtc.example.org --output /share/generated {names}; cp /share/generated/* /etc/flotilla")
+    own = r"s|^  acme:|  cert_file: /etc/flotilla/fullchain.pem|; s|^    domains:.*|  key_file: /etc/flotilla/privkey.pem|"
+    first.run(f"sed -i '{own}' {CONFIG}")
     first.run("cp -r /etc/flotilla /share/etc")
     for machine in machines:
         machine.run("cp /share/etc/* /etc/flotilla; systemctl enable --now flotilla")

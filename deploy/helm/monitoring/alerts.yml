@@ -159,6 +159,22 @@ groups:
           summary: "{{ $labels.instance }} deletes calls before the end of their retention."
           runbook_url: docs/runbook.md#the-history-falls-behind-or-evicts
 
+      - alert: FlotillaCertificateOrderFailing
+        expr: max without (cause) (flotilla_acme_failed_orders) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} gets no certificate, or no renewal."
+          runbook_url: docs/runbook.md#a-certificate-order-fails
+
+      - alert: FlotillaBackupTooOld
+        expr: flotilla_backup_age_seconds > 1.5 * flotilla_backup_interval_seconds + 120
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The newest scheduled backup of {{ $labels.instance }} is too old."
+          runbook_url: docs/runbook.md#the-newest-backup-is-too-old
+
       - alert: FlotillaPanic
         expr: increase(flotilla_session_panics_total[15m]) + increase(flotilla_shard_panics_total[15m]) > 0
         labels: { severity: warning }

@@ -25,6 +25,8 @@ mod token;
 mod tree;
 mod watch;
 
+pub(super) use table::describe_certificate;
+
 /// Inspect or change a cluster through a node's admin port.
 #[derive(Args, Clone)]
 pub(crate) struct AdminArgs {

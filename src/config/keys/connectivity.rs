@@ -114,8 +114,26 @@ pub(super) const KEYS: &[Key] = &[
     node(
         "tls.port",
         "port",
-        "443 with `tls.cert_file`, else off",
+        "443 with a certificate, else off",
         "HTTPS and secure WebSocket. It may share the port of TURN and of `rtc.tcp_port`. 0: off.",
+    ),
+    list(node(
+        "tls.acme.domains",
+        "list of names",
+        "[]",
+        "The cluster [orders and renews](deployment.md#certificates) one certificate for these names, for HTTPS and TURN. Setting it accepts the authority's terms of service.",
+    )),
+    node(
+        "tls.acme.directory_url",
+        "URL",
+        "Let's Encrypt",
+        "The directory of an ACME authority that offers the challenge `tls-alpn-01`.",
+    ),
+    node(
+        "tls.acme.ca_file",
+        "path",
+        "the system's roots",
+        "PEM root certificates for the HTTPS of that directory.",
     ),
     node(
         "tls.cert_file",

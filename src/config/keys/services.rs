@@ -335,6 +335,24 @@ pub(super) const KEYS: &[Key] = &[
         "Tell each job to keep personal data out of its telemetry. Nodes cannot redact the rest, so they refuse the uploads of such jobs.",
     ),
     node(
+        "backup.interval",
+        "duration",
+        "0, or 24h with `backup.directory`",
+        "How often each region takes a [backup](runbook.md#scheduling-backups). 0: never. Use the same value on all nodes.",
+    ),
+    node(
+        "backup.directory",
+        "path",
+        "none",
+        "The folder in which each voter keeps the backups. Without it, they go to `recording.storage`.",
+    ),
+    node(
+        "backup.keep",
+        "number",
+        "7",
+        "Number of a region's scheduled backups that stay.",
+    ),
+    node(
         "history.retention",
         "duration",
         "7d",

@@ -39,6 +39,7 @@ use crate::takeover::history::History;
 mod access;
 mod activity;
 mod auth;
+mod backups;
 mod change;
 mod convert;
 mod error;
@@ -99,6 +100,8 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// Grace period for in-flight RPCs at shutdown.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
+pub use backups::Schedule;
+
 /// Callback that returns one [`Stats`] for each responsive shard.
 pub type MediaStats = Arc<dyn Fn() -> StatsFuture + Send + Sync>;
 
@@ -116,6 +119,10 @@ pub struct AdminContext {
     pub may_unmute: bool,
     /// The value of `agents.enable_user_data_recording`.
     pub user_data_recording: bool,
+    /// Knows the certificate that the cluster orders. Tests have none.
+    pub acme: Option<super::listeners::acme::Acme>,
+    /// Why the last scheduled backup has failed.
+    pub backup_problem: Arc<std::sync::Mutex<Option<String>>>,
     /// This node's id.
     pub node: NodeId,
     /// The region's Raft group.

@@ -32,6 +32,7 @@ use crate::shard::turn::{TurnServer, TurnStep};
 use crate::shard::{ShardCommand, ShardHandle};
 use crate::telemetry::Metrics;
 
+pub mod acme;
 mod proxy_protocol;
 pub mod tls;
 pub mod turn_udp;

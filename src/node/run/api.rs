@@ -158,6 +158,8 @@ pub(super) fn serve_admin(
         revokes_on_removal: start.config.services.revoke_tokens_on_removal
             || start.config.services.has_token_revocation,
         user_data_recording: start.config.services.agents.enable_user_data_recording,
+        acme: Some(member.acme.clone()),
+        backup_problem: Arc::default(),
         may_unmute: start.config.cluster.room.enable_remote_unmute,
         node: start.id,
         group: member.group.clone(),
@@ -183,6 +185,21 @@ pub(super) fn serve_admin(
             usage: None,
         },
     };
+    if let Some(config) = start.config.backup.clone() {
+        let schedule = admin::Schedule {
+            context: context.clone(),
+            objects: member
+                .objects
+                .clone()
+                .take_if(|_| config.directory.is_none()),
+            config,
+            metrics: start.metrics.clone(),
+        };
+        (start.background).spawn(tasks, async move {
+            schedule.run().await;
+            Ok(())
+        });
+    }
     member
         .admin_routes
         .set(admin::routes_for_peers(context.clone()));

@@ -159,11 +159,17 @@ pub(super) fn check_turn_domain(
     let turn = config.connectivity.turn.as_ref();
     if let Some(TurnConfig { domain, .. }) = turn.filter(|turn| turn.terminates_tls())
         && certificates.config_for(Some(domain)).is_none()
+        && !(config
+            .connectivity
+            .acme
+            .iter()
+            .flat_map(|acme| &acme.domains))
+        .any(|name| name.eq_ignore_ascii_case(domain))
     {
         super::refuse_in_cluster(
             config,
             format!(
-                "turn.domain is `{domain}`, but neither turn.cert_file nor tls.cert_file has that name"
+                "turn.domain is `{domain}`, but neither turn.cert_file nor tls.cert_file has that name, and tls.acme.domains lacks it"
             ),
         )?;
     }

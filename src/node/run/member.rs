@@ -31,6 +31,7 @@ use super::{BootstrapMode, Restart, Start, Tasks, channels, halted, start_group}
 use crate::api::Forwarding;
 use crate::api::admin::METHODS_PATH;
 use crate::api::health::STARTING;
+use crate::api::listeners::acme::Acme;
 use crate::audience::Audience;
 use crate::audience::service::ViewerService;
 use crate::bus::{Bus, Redis};
@@ -40,6 +41,7 @@ use crate::history::{self, History};
 use crate::hub::Hub;
 use crate::keyring::Keyring;
 use crate::mesh::enroll::Enrollment;
+use crate::mesh::proto::acme_server::AcmeServer;
 use crate::mesh::proto::discovery_server::DiscoveryServer;
 use crate::mesh::proto::forwarding_server::ForwardingServer;
 use crate::mesh::proto::history_server::HistoryServer;
@@ -71,6 +73,9 @@ pub(super) struct Member {
     pub(super) paths: PathService,
     pub(super) stats: Stats,
     pub(super) history: History,
+    pub(super) acme: Acme,
+    /// The default store.
+    pub(super) objects: Option<Arc<dyn object_store::ObjectStore>>,
     /// The admin service on the cluster port. Unset until the shards run.
     pub(super) admin_routes: LateRoutes,
     pub(super) forwarding: Forwarding,
@@ -209,6 +214,10 @@ impl Member {
         );
         let bus = Bus::new(config, redis, remote.clone(), metrics.clone());
         let stats = Stats::new(group.clone(), mesh.clone());
+        let objects = (config.services.recording.storage.as_ref())
+            .map(crate::record::default_store)
+            .transpose()
+            .map_err(|error| anyhow::anyhow!("recording.storage: {error}"))?;
         let history = History::new(history::Parts {
             config: config.history.clone(),
             data_dir: config.data_dir.clone(),
@@ -217,21 +226,26 @@ impl Member {
             log_at,
             remote: remote.clone(),
             stats: stats.clone(),
-            objects: (config.services.recording.storage.as_ref())
-                .map(crate::record::default_store)
-                .transpose()
-                .map_err(|error| anyhow::anyhow!("recording.storage: {error}"))?,
+            objects: objects.clone(),
             cipher: cipher.clone(),
             metrics: metrics.clone(),
             runtime: start.background.handle().clone(),
         })?;
+        let acme = Acme {
+            config: config.connectivity.acme.clone(),
+            remote: remote.clone(),
+            cipher: cipher.clone(),
+            certificates: start.certificates.clone(),
+            metrics: metrics.clone(),
+            memory: Arc::default(),
+        };
         let admin_routes = LateRoutes::new();
         let admin = once_set(admin_routes.clone(), STARTING);
         routes.set(
             cluster_routes(
                 remote,
                 bus.clone(),
-                (stats.clone(), history.clone()),
+                (stats.clone(), history.clone(), acme.clone()),
                 services,
             )
             .route(METHODS_PATH, admin),
@@ -269,6 +283,8 @@ impl Member {
             forwarding,
             stats,
             history,
+            acme,
+            objects,
             admin_routes,
             cipher,
             bus,
@@ -324,7 +340,7 @@ fn mark_obsolete(data: &mut DataDir, group: &Group, mismatch: Mismatch) -> anyho
 fn cluster_routes(
     remote: Remote,
     bus: Bus,
-    (stats, history): (Stats, History),
+    (stats, history, acme): (Stats, History, Acme),
     (service, paths, viewers, forwarding): (MeshService, PathService, ViewerService, Forwarding),
 ) -> Router {
     let groups = Groups::from(remote.group.clone());
@@ -336,6 +352,7 @@ fn cluster_routes(
     let routes = routes.add_service(StatsServer::new(stats));
     let history = HistoryServer::new(history).max_decoding_message_size(history::MESSAGE_BYTES_MAX);
     let routes = routes.add_service(history);
+    let routes = routes.add_service(AcmeServer::new(acme));
     let routes = routes.add_service(ViewersServer::new(viewers));
     let routes = routes.add_service(ForwardingServer::new(forwarding));
     let routes = routes.add_service(WorkersServer::new(bus));

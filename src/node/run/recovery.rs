@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use flotilla_config::Config;
 use flotilla_history::store::Store;
-use flotilla_model::catalog::Value;
+use flotilla_model::catalog::{EntryKind, Value};
 use flotilla_model::command::LoggedCommand;
 use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_raft::{Channels, GroupConfig, Image, PendingRecovery, StartError};
@@ -126,7 +126,7 @@ impl<'a> Offline<'a> {
                         value.project()
                     ));
                 }
-                Value::Erasure(_) => {}
+                _ if matches!(key.kind, EntryKind::Erasure | EntryKind::Acme) => {}
                 _ => records.push(format!("{} {} {name:?}", key.kind, key.id)),
             }
         }

@@ -1,7 +1,7 @@
 """Three test machines on one network. They need root.
 
 Each has its own network namespace and host name, and throwaway overlays of /etc, /usr and /var.
-Neither systemd nor sshd runs on them: the scripts in `stand-ins` replace `systemctl` and `scp`."""
+Neither systemd nor sshd runs on them: the scripts in `stand-ins` replace `systemctl`, `ssh` and `scp`."""
 
 import asyncio
 import contextlib
@@ -15,6 +15,7 @@ import sys
 from cluster import ROOT, binary
 from driver import PYTHON, Agent, wait_for_media
 from networks import Networks
+from pebble import Pebble
 
 ADDRESSES = {f"n{number}": f"198.18.1.{number}" for number in (1, 2, 3)}
 DOMAIN = "rtc.example.org"
@@ -99,7 +100,7 @@ class Machines:
     def follow(self, page, heading, **variables):
         """Runs a section's blocks on the machines that their first lines name. Returns the last output."""
         section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-        assignments = "".join(f"{name}={shlex.quote(str(value))}\n" for name, value in variables.items())
+        assignments = "".join(f"export {name}={shlex.quote(str(value))}\n" for name, value in variables.items())
         for block in code_blocks(section):
             where = re.match(r"# On (n\d(?: and n\d)?|each machine)\b", block)
             assert where, f"this block does not say where it runs:\n{block}"
@@ -116,10 +117,12 @@ class Machines:
         for name in self.pids:
             os.link(package, self.home(name) / os.path.basename(package))
         os.remove(package)
-        subprocess.run([ROOT / "tests/certificate.sh", self.folder, f"DNS:{DOMAIN}"], check=True, capture_output=True)
-        shutil.copy(self.folder / "cert.pem", self.home("n1") / "fullchain.pem")
-        shutil.copy(self.folder / "key.pem", self.home("n1") / "privkey.pem")
-        return self.follow("docs/deployment.md", "Three machines with TLS").split()
+        hosts = "".join(f"{address} {DOMAIN}\n" for address in reversed(ADDRESSES.values()))
+        pebble = Pebble(self.folder, hosts, "198.18.1.254", within=self.network.within("router"))
+        shutil.copy(pebble.start(), self.folder / "ca.pem")
+        self.network.processes.append(pebble.process)
+        authority = {"FLOTILLA_TLS_ACME_DIRECTORY_URL": pebble.url, "FLOTILLA_TLS_ACME_CA_FILE": pebble.ca_file}
+        return self.follow("docs/deployment.md", "Three machines with TLS", **authority).split()
 
     def install_binary(self):
         for name in ADDRESSES:

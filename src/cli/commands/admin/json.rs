@@ -47,6 +47,7 @@ pub(super) fn status(view: &StatusView) -> Value {
     json!({
         "health": name(view.status.health().as_str_name(), "HEALTH_"),
         "problems": view.status.problems,
+        "certificate": view.status.certificate.as_ref().map(|one| render("Certificate", one)),
         "cluster": group.cluster,
         "group": group.group,
         "node": asked,

@@ -91,6 +91,22 @@ fn pressure(node: &proto::Node) -> String {
     }
 }
 
+/// Describes the certificate that the cluster orders, without any failure.
+pub(crate) fn describe_certificate(certificate: &proto::Certificate) -> String {
+    let names = certificate.domains.join(", ");
+    let [next, expiry] = [
+        Some(certificate.next_order_at_ms),
+        certificate.expires_at_ms,
+    ]
+    .map(|at| at.map(flotilla_history::time::format));
+    match expiry.zip(next) {
+        Some((expiry, next)) => format!(
+            "the certificate for {names} is valid until {expiry}; the next order is at {next}"
+        ),
+        None => format!("there is no certificate for {names} yet"),
+    }
+}
+
 pub(super) fn status(view: &StatusView) -> String {
     let group = view.group();
     let index = |id: Option<proto::LogId>| or_none(id.map(|id| id.index));
@@ -108,6 +124,9 @@ pub(super) fn status(view: &StatusView) -> String {
     };
     line("cluster", &sanitize(&group.cluster));
     line("group", &sanitize(&group.group));
+    if let Some(certificate) = &view.status.certificate {
+        line("tls", &describe_certificate(certificate));
+    }
     let own = name(group.role().as_str_name(), "GROUP_ROLE_");
     line("queried", &format!("node {} ({own})", position.node));
     let leader = or_none(group.leader);

@@ -56,6 +56,20 @@ impl Doctor {
                 _ => Outcome::failed(problems, remedy),
             },
         );
+        if let Some(certificate) = &status.certificate {
+            let state = admin::describe_certificate(certificate);
+            let cause = certificate.failure.replace(char::is_control, " ");
+            let remedy = "Check that the name leads only to the nodes, that their port 443 is open, and that they reach the authority.";
+            let outcome = match (certificate.expires_at_ms, &*cause) {
+                (Some(_), "") => Outcome::ok(state),
+                (Some(_), cause) => Outcome::warning(format!("{state}: {cause}"), remedy),
+                (None, "") => {
+                    Outcome::failed(state, "Wait for the first order, which takes some seconds.")
+                }
+                (None, cause) => Outcome::failed(format!("{state}: {cause}"), remedy),
+            };
+            self.report("acme", outcome);
+        }
         for id in &checks.unreachable_nodes {
             let remedy = "Check that it runs this version, and open its cluster port. If it is gone for good, follow the runbook.";
             self.report(

@@ -262,7 +262,9 @@ pub(super) fn certificate_remedy(error: &anyhow::Error, name: &str) -> Option<St
         {
             TlsError::InvalidCertificate(NotValidForNameContext { .. })
             | TlsError::AlertReceived(AlertDescription::UnrecognisedName) => {
-                format!("Install a certificate for {name}.")
+                format!(
+                    "Install a certificate for {name}. With tls.acme, `flotilla cluster status` says why there is none."
+                )
             }
             TlsError::InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. }) => {
                 "Renew the certificate, or correct this host's clock.".to_owned()

@@ -98,6 +98,8 @@ impl Port {
             backup_regions: Vec::new(),
             revokes_on_removal: false,
             may_unmute: false,
+            acme: None,
+            backup_problem: Default::default(),
             user_data_recording: false,
             audience: crate::audience::Audience::new(
                 NodeId(1),

@@ -75,6 +75,15 @@ impl AdminService {
         // These leave the region healthy, because a rolling restart waits for that, and may be their cure.
         let mut warnings = Vec::from_iter(key_problem);
         warnings.extend(self.context.history.problem());
+        let certificate = self.context.acme.as_ref().and_then(|acme| acme.report());
+        warnings.extend(certificate.as_ref().and_then(|one| one.problem()));
+        warnings.extend(
+            self.context
+                .backup_problem
+                .lock()
+                .ok()
+                .and_then(|one| one.clone()),
+        );
         if let Some(budget) = group.nearly_used_budget() {
             warnings.push(format!(
                 "the state has {} bytes, and new rooms are refused at its budget of {budget}: delete rooms or \
@@ -109,6 +118,12 @@ impl AdminService {
             groups: vec![group_status(&status)],
             health: health.into(),
             problems,
+            certificate: certificate.map(|one| proto::Certificate {
+                domains: one.domains,
+                expires_at_ms: one.expires_at,
+                next_order_at_ms: one.next_order_at,
+                failure: one.failure.unwrap_or_default(),
+            }),
         }
     }
 

@@ -10,7 +10,6 @@ use super::access::{Access, scoped};
 use super::proto::admin_server::Admin;
 use super::stream::{Changes, Streams};
 use super::{AdminContext, error, proto};
-use crate::backup;
 
 /// By this time, the held changes have arrived even without a read.
 const CATCH_UP_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(300);
@@ -93,23 +92,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<proto::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let image = self.context.group.image().await;
-        let image = image.map_err(|error| error::of_read(&error))?;
-        // The state is what brings a cluster back, so a database that is down must not prevent its backup.
-        let usage = self.context.history.usage_rows().await;
-        let source = backup::Source {
-            usage: usage
-                .inspect_err(|error| tracing::warn!(%error, "a backup lacks the usage"))
-                .ok(),
-            ..self.context.backup_source.clone()
-        };
-        let keyring = self.context.keyring.clone();
-        let cipher = self.context.cipher.clone();
-        let taken_at_ms = self.context.group.time().0;
-        let encode = move || backup::encode(source, taken_at_ms, image, &cipher, &keyring);
-        let encoded = tokio::task::spawn_blocking(encode).await;
-        let bytes =
-            bytes::Bytes::from(encoded.map_err(|error| Status::internal(error.to_string()))?);
+        let (bytes, _) = self.context.take_backup().await?;
         tracing::info!(bytes = bytes.len(), "backup taken by an operator");
         let chunks = (0..bytes.len())
             .step_by(BACKUP_CHUNK_BYTES)
