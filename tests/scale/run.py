@@ -600,7 +600,7 @@ def history(sizes=(100_000, 1_000_000), lookups=200):
         copy = """
             WITH RECURSIVE numbers(n) AS (SELECT ?1 UNION ALL SELECT n + 1 FROM numbers WHERE n + 1 < ?2)
             INSERT INTO records SELECT -64 * n - one.rowid, printf('RM_%012x', n * 2654435761 % (1 << 48)), kind, key, version, project,
-                region, iif(kind = 2, printf('caller-%d-%d', one.rowid, n / 3), name), at - n, ended_at - n, bytes_in, bytes_out, body, detail
+                region, iif(kind = 2, printf('caller-%d-%d', one.rowid, n / 3), name), at - n, coalesce(ended_at, at) - n, bytes_in, bytes_out, body, detail
             FROM numbers, one"""
         (stay,) = file.execute("SELECT min(rowid) FROM one WHERE kind = 2").fetchone()
         for first, size in itertools.pairwise([0, *sizes]):

@@ -64,7 +64,7 @@ fn configuration(
     let roots =
         (ca_file.as_ref()).map_or_default(|_| format!("\n    ca_file: {INSTALLED}/{ROOTS}"));
     format!(
-        "# All nodes use the same files in this folder. `flotilla config-reference` describes every key.
+        "# All nodes use the same files in this folder. docs/config.md describes every key.
 key_file: {INSTALLED}/keys.yaml
 tls:
   acme:
@@ -116,11 +116,27 @@ pub(super) fn run(args: &GenerateArgs) -> anyhow::Result<()> {
         (args.directory_url.iter()).all(|url| url.scheme_str() == Some("https")),
         "--directory-url must begin with https://"
     );
+    let is_local = |host: &String| {
+        let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+        host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified())
+    };
+    ensure!(
+        machines.len() == 1 || !machines.iter().any(is_local),
+        "the other machines cannot reach a loopback address"
+    );
+    ensure!(
+        domain.contains('.') || args.directory_url.is_some(),
+        "Let's Encrypt needs a public name, such as rtc.example.org"
+    );
     let read = |path: &PathBuf| files::certificates(path).and_then(|_| files::text(path));
     let roots = args.ca_file.as_ref().map(read).transpose()?;
     // Other secrets would lock the operator out of a cluster that already runs.
-    (std::fs::DirBuilder::new().mode(0o700).create(output))
-        .with_context(|| format!("cannot create the new folder {}", output.display()))?;
+    (std::fs::DirBuilder::new().mode(0o700).create(output)).with_context(|| {
+        format!(
+            "cannot create the new folder {}; --output names another",
+            output.display()
+        )
+    })?;
     let always = [
         ("flotilla.yaml", configuration(args)),
         (

@@ -217,7 +217,11 @@ fn summary(sessions: &[proto::Session]) -> String {
             one.bytes_out.to_string(),
         ]
     };
-    table::list(header, sessions.iter().map(cells), "No sessions.")
+    table::list(
+        header,
+        sessions.iter().map(cells),
+        "No sessions. --project chooses another project.",
+    )
 }
 
 async fn sessions(
@@ -360,7 +364,7 @@ fn transcript(all: &proto::GetConversationResponse) -> (Value, String) {
     };
     let text = match (lines.is_empty(), all.is_recorded) {
         (false, _) => lines.iter().map(line).collect(),
-        (true, true) => "No agent has uploaded a conversation.\n".to_owned(),
+        (true, true) => "The session has no conversation. The recording was off then, the agent lacked LIVEKIT_OBSERVABILITY_URL, or a participant is erased.\n".to_owned(),
         (true, false) => {
             "This project stores no uploads of agents: turn on its user data recording.\n"
                 .to_owned()

@@ -300,7 +300,7 @@ fn remains(state: &State, project: &ProjectId, identity: &str, session: &str) ->
         );
     }
     all.push(
-        "Earlier backups, the nodes' log output and the files of recordings stay as they are."
+        "Earlier backups, the nodes' log output and the files of egresses stay as they are."
             .to_owned(),
     );
     all
