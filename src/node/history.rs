@@ -63,7 +63,7 @@ pub struct Parts {
     pub region: String,
     /// The node's process.
     pub boot: BootId,
-    /// The time of the last entry that the node had applied at its start.
+    /// The time of the last entry that the node had applied at its start. Only a new node has 0.
     pub log_at: UnixMillis,
     /// The Raft group, and the other nodes.
     pub remote: Remote,

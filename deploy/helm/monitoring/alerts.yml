@@ -144,6 +144,34 @@ groups:
           summary: "The recordings of {{ $labels.instance }} will have no disk space within four hours."
           runbook_url: docs/runbook.md#the-disk-of-the-recordings-fills
 
+      - alert: FlotillaPanic
+        expr: increase(flotilla_session_panics_total[15m]) + increase(flotilla_shard_panics_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A session or a media engine of {{ $labels.instance }} has panicked."
+          runbook_url: docs/runbook.md#a-node-reports-a-panic
+
+      - alert: FlotillaRegionSilent
+        expr: max by (job, region) (flotilla_region_state{stat="silent"}) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Another region gets no answer from region {{ $labels.region }}."
+          runbook_url: docs/runbook.md#a-region-is-silent-or-has-no-backup
+
+      - alert: FlotillaRegionWithoutBackup
+        expr: |
+          min by (job, region) (
+            flotilla_region_state{stat="backed_up"}
+            and ignoring (stat) flotilla_region_state{stat="serving"} == 1
+            and on (job, instance) count by (job, instance) (flotilla_region_state{stat="serving"}) > 1
+          ) == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of region {{ $labels.region }} would end its calls."
+          runbook_url: docs/runbook.md#a-region-is-silent-or-has-no-backup
+
       - alert: FlotillaHistoryFailing
         expr: flotilla_history_failing == 1
         for: 5m
@@ -174,31 +202,3 @@ groups:
         annotations:
           summary: "The newest scheduled backup of {{ $labels.instance }} is too old."
           runbook_url: docs/runbook.md#the-newest-backup-is-too-old
-
-      - alert: FlotillaPanic
-        expr: increase(flotilla_session_panics_total[15m]) + increase(flotilla_shard_panics_total[15m]) > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "A session or a media engine of {{ $labels.instance }} has panicked."
-          runbook_url: docs/runbook.md#a-node-reports-a-panic
-
-      - alert: FlotillaRegionSilent
-        expr: max by (job, region) (flotilla_region_state{stat="silent"}) == 1
-        for: 2m
-        labels: { severity: critical }
-        annotations:
-          summary: "Another region gets no answer from region {{ $labels.region }}."
-          runbook_url: docs/runbook.md#a-region-is-silent-or-has-no-backup
-
-      - alert: FlotillaRegionWithoutBackup
-        expr: |
-          min by (job, region) (
-            flotilla_region_state{stat="backed_up"}
-            and ignoring (stat) flotilla_region_state{stat="serving"} == 1
-            and on (job, instance) count by (job, instance) (flotilla_region_state{stat="serving"}) > 1
-          ) == 0
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "The loss of region {{ $labels.region }} would end its calls."
-          runbook_url: docs/runbook.md#a-region-is-silent-or-has-no-backup

@@ -126,7 +126,9 @@ impl Member {
         super::recovery::confirm(config, &addresses.cluster, &mut data, &channels).await?;
         let group = start_group(config, &addresses.cluster, &data, &channels).await?;
 
-        let log_at = group.applied().at;
+        // A member without a snapshot may have applied nothing yet, and must not pass for a new node.
+        let was_member = DataDir::stored_region(&config.data_dir).is_some();
+        let log_at = (group.applied().at).max(flotilla_model::id::UnixMillis(was_member.into()));
         if config.is_single {
             data.set_admin_address(&addresses.admin)?;
         }

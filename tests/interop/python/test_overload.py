@@ -63,7 +63,9 @@ def test_single_node_with_a_full_disk_keeps_its_call_refuses_changes_and_recover
 
         await use_up_journal(cluster, 1, room)
         await until(lambda: pressure(cluster)["sick"], 10, "the node is sick")
-        assert cluster.status()["problems"] == ["node 1 is sick: its disk has stalled or failed"]
+        history = "the history of node 1 cannot write: the disk of cluster.data_dir has less than 256 MiB free. Calls are not affected"
+        problems = ["node 1 is sick: its disk has stalled or failed", history]
+        await until(lambda: cluster.status()["problems"] == problems, 10, "the status names the disk")
         async with server_api(cluster.url(1)) as server:
             with pytest.raises(api.TwirpError, match="No space left on device"):
                 await server.room.create_room(api.CreateRoomRequest(name="new"))

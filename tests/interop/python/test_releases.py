@@ -59,6 +59,8 @@ async def assert_history_works(cluster, lists):
         pass
     await history.shows(sid, lambda shown: [one["reason"] for one in shown["participants"] if one["identity"] == "carl"] == ["client_initiated"])
     assert await history.ids("--identity", "carl") == [sid]
+    # The ends of the release's participants show within three seconds, like any change.
+    await asyncio.sleep(3)
     assert (await history.cli("usage"))["connection_seconds"] < 600
 
 
