@@ -281,6 +281,13 @@ impl Acme {
 
     /// Follows the catalog, and orders when it is this node's turn, until the future is dropped.
     pub async fn run(self) {
+        for cause in Cause::ALL {
+            (self
+                .metrics
+                .certificate_failures
+                .with_label_values(&[cause.name()]))
+            .set(0);
+        }
         let Some(config) = &self.config else {
             return std::future::pending().await;
         };
