@@ -205,7 +205,7 @@ def test_failures_show_their_cause_and_the_former_certificate_stays(site):
     one.cluster.wait(lambda: one.cluster.status(1)["certificate"]["failure"], 45, "the renewal fails")
     assert "must lead to port 443" in one.failure()
     assert one.agreed(1) == serial
-    assert one.doctor().startswith("warning") and "is valid until" in one.doctor()
+    assert one.doctor().startswith("WARNING") and "is valid until" in one.doctor()
     assert one.metric('flotilla_acme_failed_orders{cause="challenge"}') >= 1
 
 

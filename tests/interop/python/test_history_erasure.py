@@ -101,7 +101,7 @@ def test_erased_person_is_in_no_file_also_of_a_node_that_was_down(database, room
         erased = await history.cli("erase", "--identity", PERSON, "--wait")
 
         assert (erased["sessions"], erased["pending_nodes"]) == (1, [3])
-        assert "backup" in " ".join(erased["remains"]) and "recordings" in " ".join(erased["remains"]), erased
+        assert "backup" in " ".join(erased["remains"]) and "egresses" in " ".join(erased["remains"]), erased
         assert nodes_with(cluster, PERSON) == {3}, files_with(cluster, PERSON)
         await restart(cluster, 3)
         await assert_gone(history, PERSON, NAME, seconds=10)
