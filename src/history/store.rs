@@ -1,29 +1,29 @@
 //! Stores rows in SQLite or PostgreSQL, with the same statements for both.
-//!
-//! Each write gives a row the next *sequence number* of its store. A node copies by offering the rows after a
-//! sink's cursor, which the sink moves in the transaction that stores them.
 
 use std::borrow::Cow;
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
-use minicbor::{Decode, Encode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use sqlx::any::{AnyArguments, AnyPoolOptions, AnyRow};
 use sqlx::migrate::{Migration, MigrationType, Migrator};
-use sqlx::{Any, AnyPool, Arguments as _, AssertSqlSafe, Executor, Row as _, SqlSafeStr as _};
+use sqlx::{
+    Any, AnyConnection, AnyPool, Arguments as _, AssertSqlSafe, Connection as _, Executor,
+    Row as _, SqlSafeStr as _,
+};
 use tokio::sync::{Mutex, OnceCell, watch};
 
 use crate::erasure::{Erasures, blank_session};
 use crate::row::{Kind, Row, Rows};
 use crate::time::END;
 
+mod copy;
 mod erase;
 mod select;
 mod upkeep;
 mod uploads;
 
+pub use copy::{Offer, Receipt};
 pub use select::{Filter, ROWS_MAX, Select};
 pub use uploads::JOBS_MAX;
 
@@ -36,11 +36,7 @@ const COLUMNS: &str =
     "session, kind, key, version, project, region, name, at, ended_at, bytes_in, bytes_out, body";
 /// Maximum number of rows in one statement. Each power of two up to it is one prepared statement.
 const STATEMENT_ROWS_MAX: usize = 64;
-/// Maximum number of rows in one offer. A visit takes up to 20 kB, and usually 2.
-const OFFER_ROWS_MAX: u64 = 512;
-/// An offer ends with the row that fills this.
-const OFFER_BYTES_MAX: usize = 2 << 20;
-/// The same for the answer to a query for uploads.
+/// The answer to a query for uploads ends with the row that fills this.
 pub(crate) const REPLY_BYTES_MAX: usize = 24 << 20;
 /// Time to wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,26 +57,6 @@ impl From<sqlx::Error> for StoreError {
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// The rows of one store after a cursor.
-#[derive(Clone, Encode, Decode, Debug)]
-pub struct Offer {
-    /// The id of the store that has them. Without one, the rows come ahead of their turn, and move no cursor.
-    #[n(0)]
-    pub source: String,
-    /// The cursor that the sink must have. With a later one than it can have, the offer only asks for its cursor.
-    #[n(1)]
-    pub after: u64,
-    /// The sink's next cursor.
-    #[n(2)]
-    pub until: u64,
-    /// Whether the source has no further rows.
-    #[n(3)]
-    pub is_last: bool,
-    /// The rows.
-    #[n(4)]
-    pub rows: Vec<Row>,
-}
-
 /// A connection pool.
 #[derive(Debug)]
 pub struct Store {
@@ -88,10 +64,19 @@ pub struct Store {
     is_local: bool,
     /// Set once the tables exist. It has the id of a local store.
     id: OnceCell<String>,
-    /// The next sequence number. A writer holds it, so the numbers commit in order.
-    next: Mutex<u64>,
+    /// Each write holds it, so the sequence numbers commit in order.
+    writer: Mutex<Writer>,
     /// The last committed sequence number.
     written: watch::Sender<u64>,
+}
+
+#[derive(Debug)]
+struct Writer {
+    /// The next sequence number.
+    next: u64,
+    /// A local store keeps it outside the pool. SQLite drops a connection's cache when another one has written,
+    /// and each return to the pool costs a wakeup of the connection's thread.
+    connection: Option<AnyConnection>,
 }
 
 /// A statement with its parameters. Only `&'static str` enters its text, so no name can.
@@ -231,7 +216,10 @@ impl Store {
                 .connect_lazy(url)?,
             is_local: first.is_some(),
             id: OnceCell::new(),
-            next: Mutex::new(first.unwrap_or(0)),
+            writer: Mutex::new(Writer {
+                next: first.unwrap_or(0),
+                connection: None,
+            }),
             written: watch::Sender::new(0),
         })
     }
@@ -262,8 +250,8 @@ impl Store {
             let known = "SELECT source, (SELECT max(seq) FROM records) FROM cursors WHERE seq < 0";
             let known = connection.fetch_one(known).await?;
             let last = optional_number(&known, 1)?.unwrap_or(0);
-            let mut next = self.next.lock().await;
-            *next = (*next).max(last + 1);
+            let mut writer = self.writer.lock().await;
+            writer.next = writer.next.max(last + 1);
             self.written.send_replace(last);
             Ok(known.try_get(0)?)
         });
@@ -285,22 +273,6 @@ impl Store {
         Ok(self.query(sql).fetch_all(&self.pool).await?)
     }
 
-    /// Fetches rows until they take `bytes_max`, and returns whether that has ended the query.
-    async fn fetch_within(&self, sql: Sql, bytes_max: usize) -> Result<(Vec<AnyRow>, bool)> {
-        self.prepare().await?;
-        let mut found = self.query(sql).fetch(&self.pool);
-        let mut rows = Vec::new();
-        let mut bytes = 0;
-        while bytes < bytes_max
-            && let Some(row) = found.try_next().await?
-        {
-            bytes += size_of::<Row>() + row.try_get::<&[u8], _>(11)?.len();
-            bytes += row.try_get::<&[u8], _>(12).map_or(0, <[u8]>::len);
-            rows.push(row);
-        }
-        Ok((rows, bytes >= bytes_max))
-    }
-
     async fn fetch_rows(&self, sql: Sql) -> Result<Vec<Row>> {
         self.fetch(sql).await?.iter().map(decode).collect()
     }
@@ -314,7 +286,7 @@ impl Store {
     /// Runs a statement between the other writes, and returns the number of changed rows.
     async fn execute(&self, sql: Sql) -> Result<u64> {
         self.prepare().await?;
-        let _turn = self.next.lock().await;
+        let _turn = self.writer.lock().await;
         Ok(self.query(sql).execute(&self.pool).await?.rows_affected())
     }
 
@@ -329,7 +301,7 @@ impl Store {
     /// `rows` must have distinct ids, in order. Two transactions then cannot deadlock.
     async fn commit(&self, rows: &[Row], erasures: &Erasures, also: Option<Sql>) -> Result<()> {
         self.prepare().await?;
-        let mut next = self.next.lock().await;
+        let mut writer = self.writer.lock().await;
         let (erased, mut rows): (Vec<_>, Vec<_>) = rows
             .iter()
             .map(Cow::Borrowed)
@@ -356,40 +328,83 @@ impl Store {
             let all = Rows::from_iter(rows.into_iter().map(Cow::into_owned).chain(bars));
             rows = all.into_vec().into_iter().map(Cow::Owned).collect();
         }
-        self.drop_barred(&mut rows).await?;
-        let mut rest = &rows[..];
-        let mut transaction = self.pool.begin().await?;
-        let mut changed = 0;
-        while let Some(power) = rest.len().min(STATEMENT_ROWS_MAX).checked_ilog2() {
-            let part = rest.split_off(..1 << power).unwrap_or_default();
-            let upsert = self.query(upsert(part, *next));
-            *next += part.len() as u64;
-            changed += upsert.execute(&mut *transaction).await?.rows_affected();
+        let Writer { next, connection } = &mut *writer;
+        if self.is_local {
+            let own = match connection {
+                Some(own) => own,
+                None => connection.insert(self.pool.acquire().await?.detach()),
+            };
+            let inserted = self.insert(own, rows, next, also).await;
+            inserted.inspect_err(|_| *connection = None)?;
+        } else {
+            let mut pooled = self.pool.acquire().await?;
+            self.insert(&mut pooled, rows, next, also).await?;
         }
-        let mut has_barred = false;
-        for bar in rows.iter().filter(|row| row.kind == Kind::BARRED) {
-            let sql = Sql::new("DELETE FROM records WHERE session = ? AND +kind > 15");
-            let deleted = self
-                .query(sql.text(&bar.session))
-                .execute(&mut *transaction);
-            has_barred |= deleted.await?.rows_affected() > 0;
+        drop(writer);
+        for stay in &late {
+            self.erase_stay(stay).await?;
         }
-        if let Some(sql) = also {
-            self.query(sql).execute(&mut *transaction).await?;
-        }
-        transaction.commit().await?;
+        Ok(())
+    }
+
+    /// Stores `rows` under the sequence numbers from `next` on, in one transaction with `also`.
+    async fn insert(
+        &self,
+        connection: &mut AnyConnection,
+        mut rows: Vec<Cow<'_, Row>>,
+        next: &mut u64,
+        also: Option<Sql>,
+    ) -> Result<()> {
+        self.drop_barred(connection, &mut rows).await?;
+        let bars = Vec::from_iter(rows.iter().filter(|row| row.kind == Kind::BARRED));
+        // A single statement is a transaction, and saves two round trips.
+        let is_single = rows.len().is_power_of_two() && rows.len() <= STATEMENT_ROWS_MAX;
+        let (changed, has_barred) = if is_single && bars.is_empty() && also.is_none() {
+            (self.upsert_all(connection, &rows, next).await?, false)
+        } else {
+            let mut transaction = connection.begin().await?;
+            let changed = self.upsert_all(&mut transaction, &rows, next).await?;
+            let mut has_barred = false;
+            for bar in bars {
+                let sql = Sql::new("DELETE FROM records WHERE session = ? AND +kind > 15");
+                let deleted = self
+                    .query(sql.text(&bar.session))
+                    .execute(&mut *transaction);
+                has_barred |= deleted.await?.rows_affected() > 0;
+            }
+            if let Some(sql) = also {
+                self.query(sql).execute(&mut *transaction).await?;
+            }
+            transaction.commit().await?;
+            (changed, has_barred)
+        };
         if changed > 0 {
             self.written.send_replace(*next - 1);
         }
         if has_barred && self.is_local {
             // Another region's bar may come after this node has rewritten its files.
-            (self.pool.execute("PRAGMA wal_checkpoint(TRUNCATE)")).await?;
-        }
-        drop(next);
-        for stay in &late {
-            self.erase_stay(stay).await?;
+            connection
+                .execute("PRAGMA wal_checkpoint(TRUNCATE)")
+                .await?;
         }
         Ok(())
+    }
+
+    /// Returns the number of rows that were new or newer.
+    async fn upsert_all(
+        &self,
+        connection: &mut AnyConnection,
+        mut rows: &[Cow<'_, Row>],
+        next: &mut u64,
+    ) -> Result<u64> {
+        let mut changed = 0;
+        while let Some(power) = rows.len().min(STATEMENT_ROWS_MAX).checked_ilog2() {
+            let part = rows.split_off(..1 << power).unwrap_or_default();
+            let upsert = self.query(upsert(part, *next));
+            *next += part.len() as u64;
+            changed += upsert.execute(&mut *connection).await?.rows_affected();
+        }
+        Ok(changed)
     }
 
     /// Follows the last sequence number of a local store.
@@ -398,67 +413,12 @@ impl Store {
         self.written.subscribe()
     }
 
-    /// Returns the rows after a sink's cursor, or without one an offer that asks for it. Another region
-    /// gets `only_shared` kinds: those of the usage, and the bars.
-    ///
-    /// # Errors
-    /// The store has failed.
-    pub async fn offer(&self, after: Option<u64>, only_shared: bool) -> Result<Offer> {
-        let mut offer = Offer {
-            source: self.prepare().await?.to_owned(),
-            after: after.unwrap_or(END),
-            until: END,
-            is_last: false,
-            rows: Vec::new(),
-        };
-        let Some(after) = after else {
-            return Ok(offer);
-        };
-        let last = *self.written.borrow();
-        let sql = Sql::rows(true).and(", seq FROM records WHERE seq > ? AND seq <= ?");
-        // The plus keeps SQLite from the index by kind.
-        let sql = sql.and(if only_shared {
-            " AND +kind IN (7, 8, 9, 10, 15)"
-        } else {
-            ""
-        });
-        let sql = sql.and(" ORDER BY seq LIMIT ?").number(after).number(last);
-        let found = self.fetch_within(sql.number(OFFER_ROWS_MAX), OFFER_BYTES_MAX);
-        let (found, is_full) = found.await?;
-        offer.is_last = !is_full && (found.len() as u64) < OFFER_ROWS_MAX;
-        offer.until = match found.last() {
-            Some(row) if !offer.is_last => number(row, 13)?,
-            _ => last.max(after),
-        };
-        offer.rows = found.iter().map(decode).collect::<Result<_>>()?;
-        Ok(offer)
-    }
-
-    /// Stores an offer unless rows before it are missing. Returns the cursor for its source.
-    ///
-    /// # Errors
-    /// The store has failed.
-    pub async fn accept(&self, offer: Offer, erasures: &Erasures) -> Result<u64> {
-        if offer.source.is_empty() {
-            let rows = Rows::from_iter(offer.rows).into_vec();
-            return self.write(&rows, erasures).await.map(|()| 0);
-        }
-        let sql = Sql::new("SELECT seq FROM cursors WHERE source = ?").text(&offer.source);
-        let cursor = self.fetch_number(sql).await?.unwrap_or(0);
-        if cursor < offer.after || cursor >= offer.until {
-            return Ok(cursor);
-        }
-        let advance = Sql::new(
-            "INSERT INTO cursors VALUES (?, ?) ON CONFLICT (source) DO UPDATE SET seq = excluded.seq",
-        );
-        let advance = advance.text(&offer.source).number(offer.until);
-        let rows = Rows::from_iter(offer.rows).into_vec();
-        self.commit(&rows, erasures, Some(advance)).await?;
-        Ok(offer.until)
-    }
-
     /// Closes the connections, which moves SQLite's write-ahead log into its file.
     pub async fn close(&self) {
+        if let Some(own) = self.writer.lock().await.connection.take() {
+            // After a failure, the next start reads that log.
+            let _ = own.close().await;
+        }
         self.pool.close().await;
     }
 }

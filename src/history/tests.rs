@@ -60,6 +60,7 @@ on_both_engines! {
     calls::changes_that_no_voter_has_recorded_are_a_gap,
     calls::viewers_beyond_the_bound_count_in_sums,
     calls::a_merged_room_is_one_session,
+    copies::a_large_row_travels_only_to_a_sink_that_lacks_it,
     copies::a_sink_gets_all_rows_through_lost_and_repeated_offers,
     erasures::an_erasure_takes_a_person_and_spares_the_others,
     erasures::late_rows_of_an_erased_person_are_not_stored,

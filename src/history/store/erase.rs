@@ -176,7 +176,7 @@ impl Store {
         if has_space {
             self.execute(Sql::new("VACUUM")).await?;
         }
-        let _turn = self.next.lock().await;
+        let _turn = self.writer.lock().await;
         let result = self
             .query(Sql::new("PRAGMA wal_checkpoint(TRUNCATE)"))
             .fetch_one(&self.pool)

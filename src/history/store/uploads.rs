@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use sqlx::Row as _;
+use futures_util::TryStreamExt as _;
 use sqlx::any::AnyRow;
+use sqlx::{AnyConnection, Row as _};
 
 use super::{REPLY_BYTES_MAX, Result, Sql, Store, decode, number};
 use crate::row::{Kind, Row, storable};
@@ -16,8 +17,18 @@ const UPLOAD_MS_MAX: u64 = 3_600_000;
 
 impl Store {
     async fn fetch_reply(&self, sql: Sql) -> Result<Vec<Row>> {
-        let (rows, _) = self.fetch_within(sql, REPLY_BYTES_MAX).await?;
-        rows.iter().map(decode).collect()
+        self.prepare().await?;
+        let mut found = self.query(sql).fetch(&self.pool);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        while bytes < REPLY_BYTES_MAX
+            && let Some(row) = found.try_next().await?
+        {
+            let row = decode(&row)?;
+            bytes += size_of::<Row>() + row.body.len() + row.detail.len();
+            rows.push(row);
+        }
+        Ok(rows)
     }
 
     pub(super) async fn uploads(
@@ -90,7 +101,11 @@ impl Store {
     }
 
     /// Drops the uploads of the sessions that this store or `rows` bar.
-    pub(super) async fn drop_barred(&self, rows: &mut Vec<Cow<'_, Row>>) -> Result<()> {
+    pub(super) async fn drop_barred(
+        &self,
+        connection: &mut AnyConnection,
+        rows: &mut Vec<Cow<'_, Row>>,
+    ) -> Result<()> {
         let sessions = |is: fn(Kind) -> bool| {
             let chosen = rows.iter().filter(|row| is(row.kind));
             BTreeSet::from_iter(chosen.map(|row| row.session.clone()))
@@ -102,7 +117,11 @@ impl Store {
         let mut barred = sessions(|kind| kind == Kind::BARRED);
         let sql =
             Sql::new("SELECT session FROM records WHERE kind = 15 AND key = '' AND session IN ");
-        for row in self.fetch(sql.list(&uploading)).await? {
+        for row in self
+            .query(sql.list(&uploading))
+            .fetch_all(connection)
+            .await?
+        {
             barred.insert(row.try_get(0)?);
         }
         rows.retain(|row| row.kind <= Kind::BARRED || !barred.contains(&row.session));

@@ -500,7 +500,7 @@ pub(super) async fn an_erasure_takes_the_uploads_of_her_sessions_and_bars_later_
 }
 
 #[tokio::test]
-async fn audio_is_copied_in_small_offers_and_evicted_before_any_session() {
+async fn audio_is_evicted_before_any_session() {
     let (_folder, store) = sqlite();
     let call = begin(&store).await;
     upload(
@@ -511,8 +511,6 @@ async fn audio_is_copied_in_small_offers_and_evicted_before_any_session() {
     )
     .await;
     write(&store, recording(None, &noise(CHUNK_BYTES).repeat(48)).1).await;
-    let offer = store.offer(Some(0), false).await.expect("answers");
-    assert!(!offer.is_last && crate::row::encode(&offer).len() < 9 << 18);
     assert_eq!(store.evict(1 << 20).await.expect("answers"), 1);
     let reader = reader(&store, call.now);
     assert_eq!(reader.files(&call).await.expect("answers").0, []);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_history::row::encode;
-use flotilla_history::store::{Offer, StoreError};
+use flotilla_history::store::{Offer, Receipt, StoreError};
 use flotilla_model::id::{BootId, NodeId};
 use flotilla_raft::interval::aligned_interval;
 use flotilla_raft::{Lane, PeerChannel};
@@ -88,16 +88,12 @@ impl History {
         loop {
             let is_stopping = self.is_stopping.notified();
             written.mark_unchanged();
-            let sent = async {
-                let offer = local
-                    .offer(cursor, matches!(sink, Sink::Region(..)))
-                    .await?;
-                let end = offer.is_last.then_some(offer.until);
-                let confirmed = self.send(sink, offer).await?;
+            let is_region = matches!(sink, Sink::Region(..));
+            let sent = local.copy(cursor, is_region, |offer| self.send(sink, offer));
+            let sent = sent.await.map(|(confirmed, end)| {
                 cursor = Some(confirmed);
-                Ok(end.filter(|end| *end <= confirmed))
-            };
-            let sent = sent.await;
+                end
+            });
             let delivery = match sent {
                 Ok(Some(until)) => Delivery::Current(until),
                 Ok(None) => Delivery::Behind,
@@ -145,7 +141,7 @@ impl Inner {
         sinks
     }
 
-    async fn send(&self, sink: Sink, offer: Offer) -> Result<u64, StoreError> {
+    async fn send(&self, sink: Sink, offer: Offer) -> Result<Receipt, StoreError> {
         let mesh = &self.parts.remote.mesh;
         match (sink, &self.database) {
             (Sink::Voter(node, _) | Sink::Region(node, _), _) => {
@@ -155,7 +151,9 @@ impl Inner {
                 };
                 let rpc = async |channel| client(channel).offer(request).await;
                 let reply = mesh.call(node, Lane::Bulk, OFFER_TIMEOUT, rpc).await;
-                Ok(reply.map_err(|error| StoreError(error.to_string()))?.cursor)
+                let OfferReply { cursor, lacks } =
+                    reply.map_err(|error| StoreError(error.to_string()))?;
+                Ok(Receipt { cursor, lacks })
             }
             (Sink::Database, Some(database)) => {
                 within(OFFER_TIMEOUT, database.accept(offer, &self.erasures())).await
@@ -251,12 +249,12 @@ impl Service for History {
             let end = offer.is_last.then_some(offer.until);
             let is_ahead = offer.source.is_empty();
             let local = this.writable().map_err(unavailable)?;
-            let cursor = local
+            let Receipt { cursor, lacks } = local
                 .accept(offer, &this.erasures())
                 .await
                 .map_err(unavailable)?;
             if is_ahead {
-                return Ok(OfferReply { cursor });
+                return Ok(OfferReply { cursor, lacks });
             }
             let mut progress = this.progress();
             let offered_at = progress
@@ -265,7 +263,7 @@ impl Service for History {
                 .or_insert_with(|| Some(Instant::now()));
             let is_complete = offered_at.is_none() || end.is_some_and(|end| end <= cursor);
             *offered_at = (!is_complete).then(Instant::now);
-            Ok(OfferReply { cursor })
+            Ok(OfferReply { cursor, lacks })
         };
         self.serve(accept).await
     }

@@ -244,11 +244,8 @@ impl Inner {
     /// Stores rows on this node, and on two voters in all if that many are up. It needs no leader.
     pub(super) async fn keep(&self, rows: Vec<Row>) -> Result<(), UploadError> {
         let offer = Offer {
-            source: String::new(),
-            after: 0,
-            until: 0,
-            is_last: false,
             rows: Rows::from_iter(rows).into_vec(),
+            ..Offer::default()
         };
         self.writable()?
             .write(&offer.rows, &self.erasures())
@@ -268,7 +265,10 @@ impl Inner {
         let copy = |(index, node): (usize, _)| {
             let request = request.clone();
             async move {
-                sleep(HEDGE_DELAY * (index + 1).saturating_sub(missing) as u32).await;
+                // Even a sleep of no time waits for the timer's next millisecond.
+                if index >= missing {
+                    sleep(HEDGE_DELAY * (index + 1 - missing) as u32).await;
+                }
                 let rpc = async |channel| client(channel).offer(request).await;
                 mesh.call(node, Lane::Bulk, COPY_TIMEOUT, rpc)
                     .await
