@@ -274,11 +274,16 @@ pub(crate) fn print_round(fault: &str, round: &Round) {
             violated.join(", ")
         },
     ));
-    for lost in &round.analysis.lost {
-        print_line(&format!(
-            "  lost: message {} of {} to {}, sent {:.0} ms after the fault",
-            lost.number, lost.from, lost.to, lost.sent_ms
-        ));
+    for (what, messages) in [
+        ("lost", &round.analysis.lost),
+        ("repeated", &round.analysis.repeated),
+    ] {
+        for message in messages {
+            print_line(&format!(
+                "  {what}: message {} of {} to {}, sent {:.0} ms after the fault, arrived after {:.0?} ms",
+                message.number, message.from, message.to, message.sent_ms, message.arrived_ms
+            ));
+        }
     }
 }
 
