@@ -1,4 +1,4 @@
-# Build from the repository's root: docker build --file deploy/Dockerfile --tag flotilla:0.2.0 .
+# Build from the repository's root: docker build --file deploy/Dockerfile --tag flotilla:0.3.0 .
 
 FROM node:26-bookworm-slim AS page
 WORKDIR /source/src/console

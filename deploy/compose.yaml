@@ -17,7 +17,7 @@ x-environment: &environment
   FLOTILLA_INGRESS_WHIP_WORKER_URL: http://${HOST_IP}:8080/w
 
 x-node: &node
-  image: flotilla:0.2.0
+  image: flotilla:0.3.0
   pull_policy: never
   command: [start]
   restart: unless-stopped

@@ -27,7 +27,7 @@ WAIT = float(os.environ.get("DEPLOY_WAIT", 30))
 # The host's id of a machine's root.
 ROOT_ID = 1000000
 ROUTER = "203.0.113.1"
-IMAGE = "flotilla:0.2.0"
+IMAGE = "flotilla:0.3.0"
 KEY = "opskey"
 SECRET = "an-api-secret-of-more-than-32-characters"
 ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin:/opt/kube", "HOME": "/srv", "KUBECONFIG": "/share/kubeconfig"}
