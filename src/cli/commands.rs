@@ -55,7 +55,7 @@ enum Command {
     /// Run a single-node cluster, unless `cluster.seeds` is set. This is the default when the
     /// arguments are those of `livekit-server`.
     Single(ConfigArgs),
-    /// Check configuration files.
+    /// Write and check configuration files.
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Bootstrap, join, back up, restore or recover a cluster, show its status, or remove a node.

@@ -7,12 +7,18 @@ use std::ops::Range;
 
 /// The longest time for one order.
 pub const ORDER_MS_MAX: u64 = 180_000;
+/// An order that gets no answer at all counts toward no limit, so the pause after it is at most that of this attempt.
+pub const UNANSWERED_MAX: u32 = 3;
 /// The pause after the first failure. Each further one is four times as long.
 const PAUSE_MS_MIN: u64 = 15_000;
 /// Let's Encrypt permits five failed validations an hour.
 const PAUSE_MS_MAX: u64 = 3_600_000;
 /// The longest `Retry-After` that counts: the period of Let's Encrypt's longest limit.
 const RETRY_AFTER_MS_MAX: u64 = 7 * 86_400_000;
+/// The pause after the first certificate that was issued but cannot be used. It grows like the others.
+const WASTED_MS_MIN: u64 = 900_000;
+/// Let's Encrypt issues the same names five times at once, and then once in 34 hours.
+const WASTED_MS_MAX: u64 = 2 * 86_400_000;
 /// The time in which all nodes learn of an attempt.
 const TURN_MS: u64 = 5_000;
 
@@ -22,11 +28,22 @@ pub const fn renewal_at(validity: &Range<u64>) -> u64 {
     validity.end - validity.end.saturating_sub(validity.start) / 3
 }
 
+fn grown(first: u64, count: u32) -> u64 {
+    first.saturating_mul(4u64.saturating_pow(count.saturating_sub(1)))
+}
+
 /// Returns the earliest time for the next order, if `attempts` in a row have failed by `now`.
 #[must_use]
 pub fn next_order_at(now: u64, attempts: u32, retry_after_ms: Option<u64>) -> u64 {
-    let pause = PAUSE_MS_MIN.saturating_mul(4u64.saturating_pow(attempts.saturating_sub(1)));
-    now + (pause.min(PAUSE_MS_MAX)).max(retry_after_ms.unwrap_or(0).min(RETRY_AFTER_MS_MAX))
+    let pause = grown(PAUSE_MS_MIN, attempts).min(PAUSE_MS_MAX);
+    now + pause.max(retry_after_ms.unwrap_or(0).min(RETRY_AFTER_MS_MAX))
+}
+
+/// Returns the pause after an order that has failed although the authority may have issued its certificate.
+/// `wasted` counts such orders since the last good certificate.
+#[must_use]
+pub fn wasted_pause_ms(wasted: u32) -> u64 {
+    grown(WASTED_MS_MIN, wasted).min(WASTED_MS_MAX)
 }
 
 /// Whether the next order must still wait. A time beyond the longest pause comes from a wrong clock.
@@ -60,6 +77,19 @@ mod tests {
                 .all(|six: &[u64; 6]| six[5] - six[0] > 3_600_000)
         );
         assert_eq!(starts[98] - starts[97], PAUSE_MS_MAX);
+    }
+
+    #[test]
+    fn wasted_certificates_stay_below_the_limit_for_duplicates() {
+        let mut at = 0;
+        for count in 1..=99 {
+            assert!(u64::from(count) <= 5 + at / (34 * 3_600_000), "{count}");
+            at = next_order_at(at, count, Some(wasted_pause_ms(count)));
+        }
+        assert_eq!(
+            [1, 2, 99].map(wasted_pause_ms),
+            [900_000, 3_600_000, WASTED_MS_MAX]
+        );
     }
 
     #[test]

@@ -87,7 +87,8 @@ pub enum Conflict {
     },
     /// Two processes have one id.
     #[error(
-        "two nodes have the id {0}: give them different host names, or set cluster.advertise or cluster.node_id"
+        "two nodes have the id {0}: give them different host names, or set cluster.advertise or cluster.node_id. \
+         Then empty the new nodes' data directories, which keep the id"
     )]
     Duplicate(NodeId),
 }

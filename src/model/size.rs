@@ -11,7 +11,7 @@ use minicbor::Encode;
 
 use crate::State;
 use crate::agent::AgentCommand;
-use crate::catalog::{CatalogCommand, Value};
+use crate::catalog::{CatalogCommand, EntryKind, Value};
 use crate::command::{Command, CreateRoom, Join, ParticipantUpdate, Rejection};
 use crate::data_track::DataTrackChange;
 use crate::encoding::encoded_len;
@@ -268,6 +268,12 @@ fn growth(state: &State, command: &Command) -> Growth {
             _ => Growth::New(0),
         },
         Command::Catalog(change) => match &**change {
+            // Only the nodes' configuration adds these, and without them the certificate would expire.
+            CatalogCommand::Create(value) | CatalogCommand::Replace(value, _)
+                if value.key().kind == EntryKind::Acme =>
+            {
+                Growth::New(0)
+            }
             CatalogCommand::Create(value) | CatalogCommand::Replace(value, _) => {
                 let replaced = state
                     .entry(&value.key())

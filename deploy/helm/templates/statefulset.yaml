@@ -14,7 +14,7 @@ spec:
   template:
     metadata:
       # The chart's own labels win, because its selectors need them.
-      labels: {{- merge (include "flotilla.labels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      labels: {{- merge (include "flotilla.labels" . | fromYaml) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
         # A changed configuration restarts the pods one by one. Scaling restarts none.
         checksum/config: {{ toYaml .Values.config | sha256sum | quote }}
@@ -75,10 +75,10 @@ spec:
             # DNS may still hold the pod's previous address at its start.
             - name: FLOTILLA_CLUSTER_RELAY_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
-            {{- with .Values.history.databaseSecret }}
+            {{- with (.Values.history).databaseSecret }}
             {{- if .name }}
             - name: FLOTILLA_HISTORY_DATABASE_URL
-              valueFrom: { secretKeyRef: { name: {{ .name | quote }}, key: {{ .key | quote }} } }
+              valueFrom: { secretKeyRef: { name: {{ .name | quote }}, key: {{ .key | default "url" | quote }} } }
             {{- end }}
             {{- end }}
             {{- with .Values.extraEnv }}

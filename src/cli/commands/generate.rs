@@ -41,7 +41,7 @@ pub(super) struct GenerateArgs {
 /// Returns a host as it stands before a port.
 fn machine(given: &str) -> Result<String, &'static str> {
     match ServerName::try_from(given) {
-        Ok(_) if given.contains(':') => Ok(format!("[{given}]")),
+        Ok(_) if let Ok(ip) = given.parse::<std::net::Ipv6Addr>() => Ok(format!("[{ip}]")),
         Ok(_) => Ok(given.to_ascii_lowercase()),
         Err(_) => Err("write one host name or IP address, without a port or a user"),
     }
@@ -98,7 +98,10 @@ pub(super) fn run(args: &GenerateArgs) -> anyhow::Result<()> {
         output,
         ..
     } = args;
-    let twice = (1..machines.len()).find(|index| machines[..*index].contains(&machines[*index]));
+    let twice = (1..machines.len()).find(|index| {
+        let name = machines[*index].trim_end_matches('.');
+        (machines[..*index].iter()).any(|other| other.trim_end_matches('.') == name)
+    });
     ensure!(
         twice.is_none(),
         "{} is named twice",
@@ -122,7 +125,7 @@ pub(super) fn run(args: &GenerateArgs) -> anyhow::Result<()> {
     };
     ensure!(
         machines.len() == 1 || !machines.iter().any(is_local),
-        "the other machines cannot reach a loopback address"
+        "the other machines cannot reach a loopback or unspecified address"
     );
     ensure!(
         domain.contains('.') || args.directory_url.is_some(),
@@ -133,7 +136,7 @@ pub(super) fn run(args: &GenerateArgs) -> anyhow::Result<()> {
     // Other secrets would lock the operator out of a cluster that already runs.
     (std::fs::DirBuilder::new().mode(0o700).create(output)).with_context(|| {
         format!(
-            "cannot create the new folder {}; --output names another",
+            "--output must name a new folder in an existing one, and {} cannot be created",
             output.display()
         )
     })?;
@@ -160,16 +163,21 @@ pub(super) fn run(args: &GenerateArgs) -> anyhow::Result<()> {
     let folder = format!("'{}'", output.to_string_lossy().replace('\'', r"'\''"));
     let [for_scp, for_ssh] =
         [&[][..], &['[', ']']].map(|bare| machines.join(" ").replace(bare, ""));
+    let nat = if args.behind_nat {
+        ""
+    } else {
+        "If the machines do not have their public addresses themselves, as in most clouds, start again with --behind-nat.\n"
+    };
     print(&format!(
         "The configuration and its secrets are in {folder}. Keep a copy: backups open only with cluster.secret.
 Your backend's API key and secret are in keys.yaml. Clients connect to wss://{domain}.
-
-Open these ports on each machine:
+{nat}
+Give {domain} the public address of each machine in DNS. Install the package, and open these ports on each machine:
   443/tcp   from everywhere: HTTPS, WebSocket, TURN, media without UDP, and the certificate's challenge
   7882/udp  from everywhere, including the other machines: media
   7890/tcp  from the other machines: consensus
 
-Then copy the files, and start the nodes:
+Then copy the files, and start the nodes. That accepts the terms of the certificate authority:
   for n in {for_scp}; do scp {folder}/* root@$n:{INSTALLED}; done
   for n in {for_ssh}; do ssh root@$n systemctl enable --now flotilla; done
 "

@@ -350,7 +350,7 @@ pub(super) const KEYS: &[Key] = &[
         "backup.keep",
         "number",
         "7",
-        "Number of a region's scheduled backups that stay.",
+        "Number of a region's scheduled backups that stay, from 1 to 10,000.",
     ),
     node(
         "history.retention",

@@ -5,6 +5,7 @@ import contextlib
 import http.server
 import json
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
@@ -33,7 +34,7 @@ class Site:
         self.cluster = Cluster(regions=regions, metrics=True)
         self.ports = {node.number: free_port() for node in self.cluster.nodes}
         self.route = lambda: next(port for number, port in self.ports.items() if number not in self.orderers())
-        self.root = None
+        self.root, self.files = None, {}
         threading.Thread(target=self.forward_validations, daemon=True).start()
 
     def forward_validations(self):
@@ -63,7 +64,7 @@ class Site:
 
     def start(self, **acme):
         for node in self.cluster.nodes:
-            tls, write = {"port": self.ports[node.number], "acme": self.acme | acme}, node.write_config
+            tls, write = {"port": self.ports[node.number], "acme": self.acme | acme} | self.files, node.write_config
             node.write_config = lambda seeds, settings, tls=tls, write=write: write(seeds, settings | {"tls": tls})
         self.cluster.start()
 
@@ -183,6 +184,9 @@ def test_one_region_orders_for_all_and_a_new_name_is_added_node_by_node(site):
 
     one.restart()
     assert (one.agreed(10), one.pebble.issued()) == (first, 1)
+    one.restart(directory_url=f"https://127.0.0.1:{free_port()}/")
+    assert "yet, and the former one is valid until" in one.cluster.status(1)["problems"][0]
+    assert one.metric("flotilla_acme_certificate_expiry_timestamp_seconds") > time.time()
     one.restart(domains=[DOMAIN, "turn.example.org"])
     assert all(one.serial(number) for number in one.ports)
     assert one.agreed(90, name="turn.example.org") == one.agreed(5) != first
@@ -210,9 +214,22 @@ def test_failures_show_their_cause_and_the_former_certificate_stays(site):
 
 
 @pytest.mark.long
-def test_retry_after_of_a_rate_limit_outlasts_a_restart(site):
+def test_ordered_certificate_replaces_a_file_for_the_same_name(site, tmp_path):
     one = site(regions=("local",))
-    posts = []
+    one.route = lambda: one.ports[1]
+    subprocess.run([ROOT / "tests/certificate.sh", tmp_path, f"DNS:{DOMAIN}"], check=True, capture_output=True)
+    one.files = {"cert_file": str(tmp_path / "cert.pem"), "key_file": str(tmp_path / "key.pem")}
+    one.root = tmp_path / "ca.pem"
+    one.start()
+    of_file = one.agreed(10)
+    one.root = one.pebble.start()
+    one.agreed(90, other_than=of_file)
+
+
+@pytest.mark.long
+def test_retry_after_of_a_rate_limit_outlasts_a_thawed_orderer_and_a_restart(site):
+    one = site()
+    posts, frozen, is_started = [], [], threading.Event()
 
     class Authority(http.server.BaseHTTPRequestHandler):
         def reply(self, status, body, *headers):
@@ -230,6 +247,11 @@ def test_retry_after_of_a_rate_limit_outlasts_a_restart(site):
 
         def do_POST(self):
             posts.append(self.rfile.read(int(self.headers["Content-Length"])))
+            if len(posts) == 1:
+                is_started.wait()
+                frozen.extend(one.orderers())
+                one.cluster.node(frozen[0]).process.send_signal(signal.SIGSTOP)
+                return self.reply(500, {})
             self.reply(429, {"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too\nmany"}, ("Retry-After", 7200))
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -239,10 +261,17 @@ def test_retry_after_of_a_rate_limit_outlasts_a_restart(site):
         url = f"https://127.0.0.1:{server.server_port}/"
         threading.Thread(target=server.serve_forever, daemon=True).start()
         one.start(directory_url=url)
-        assert "too many" in one.failure()
+        is_started.set()
+        one.cluster.wait(lambda: len(posts) == 2, 90, "another node orders")
+        (successor,) = set(one.orderers()) - set(frozen)
+        assert "too many" in one.failure(successor)
+        thawed = one.cluster.node(frozen[0])
+        thawed.process.send_signal(signal.SIGCONT)
+        one.cluster.wait(lambda: "the order of the certificate has failed" in thawed.log.read_text(), 40, "its order ends")
+        time.sleep(3)
         one.restart(directory_url=url)
         time.sleep(20)
         server.shutdown()
-    assert len(posts) == 1
+    assert len(posts) == 2
     assert 7_100 < int(one.cluster.status(1)["certificate"]["next_order_at_ms"]) / 1000 - time.time() <= 7_200
-    assert one.metric('flotilla_acme_failed_orders{cause="rate_limited"}') == 1
+    assert one.metric('flotilla_acme_failed_orders{cause="rate_limited"}') == 2

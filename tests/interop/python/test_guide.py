@@ -54,7 +54,7 @@ def test_guide_leads_from_the_package_to_a_call_over_tls(machines):
 
     machines.call(f"wss://{DOMAIN}", {"anna": anna, "ben": ben})
     again = machines.run("n1", f"! flotilla config generate --domain {DOMAIN} n1 n2 n3 2>&1")
-    assert "cannot create the new folder flotilla-config" in again
+    assert "flotilla-config cannot be created" in again
 
 
 @pytest.mark.alone("joins under the default load limits")

@@ -2,14 +2,15 @@
 
 import re
 import shutil
+import time
 import urllib.request
 
 import pytest
-from cluster import Cluster
+from cluster import ADMIN_TOKEN, Cluster
 from differential.run import play_on
 from recordings import S3
 
-NAME = re.compile(r"interop\.local\.\d{8}T\d{6}Z\.backup")
+NAME = re.compile(r"interop\.local\.\d{8}T\d{6}Z\.[0-9a-f]{8}\.backup")
 
 
 def age(node):
@@ -41,7 +42,8 @@ def create(cluster, room):
 def test_folder_has_the_newest_backups_and_a_failure_shows(room, tmp_path):
     folder = tmp_path / "backups"
     folder.mkdir()
-    others = {"notes.txt", "other.local.20200101T000000Z.backup", "interop.local.20200101T000000Z.backup.copy", "interop.local.29990101T000000Z.backup"}
+    # Another cluster with the same name has written the last two.
+    others = {"notes.txt", "interop.local.20200101T000000Z.0123abcd.backup", time.strftime("interop.local.%Y%m%dT%H%M%SZ.0123abcd.backup", time.gmtime())}
     for name in others:
         (folder / name).touch()
     own = lambda: sorted(path.name for path in folder.iterdir() if NAME.fullmatch(path.name) and path.name not in others)
@@ -50,6 +52,9 @@ def test_folder_has_the_newest_backups_and_a_failure_shows(room, tmp_path):
         create(cluster, room)
         cluster.wait(own, 10, "a backup exists")
         first = own()[-1]
+        for name in f"{first}.copy", first.replace("interop", "other"), re.sub(r"\d{4}", "2999", first, count=1):
+            others.add(name)
+            (folder / name).touch()
         cluster.wait(lambda: len(own()) == 2 and own()[0] > first, 15, "newer backups replace it")
         assert others <= {path.name for path in folder.iterdir()}
         assert age(cluster.node(1)) < 3
@@ -58,11 +63,23 @@ def test_folder_has_the_newest_backups_and_a_failure_shows(room, tmp_path):
         folder.touch()
         cluster.wait(lambda: "cannot finish its scheduled backup" in "".join(cluster.status()["problems"]), 10, "the status warns")
         cluster.wait(lambda: age(cluster.node(1)) >= 3, 10, "the age grows")
-        assert cluster.status()["health"] == "healthy"
+        access = "--address", cluster.node(1).admin_address, "--token", ADMIN_TOKEN
+        assert cluster.cli("admin", "status", *access).stdout.startswith("healthy: 1 node, which votes; node 1 cannot finish")
         folder.unlink()
         cluster.wait(lambda: not cluster.status()["problems"] and own(), 10, "the backups continue")
         newest = shutil.copy(folder / own()[-1], tmp_path)
         assert_restores(cluster, newest, room)
+
+
+@pytest.mark.long
+def test_each_node_shows_the_failure_of_another(tmp_path):
+    with Cluster.running() as cluster:
+        node = cluster.node(3)
+        (tmp_path / "file").touch()
+        node.stop()
+        node.change_config(backup={"interval": "1s", "directory": str(tmp_path / "file")})
+        node.start()
+        cluster.wait(lambda: "node 3 cannot finish its scheduled backup" in "".join(cluster.status(1)["problems"]), 20, "node 1 warns")
 
 
 @pytest.mark.long

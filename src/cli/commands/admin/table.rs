@@ -112,11 +112,13 @@ pub(super) fn status(view: &StatusView) -> String {
     let index = |id: Option<proto::LogId>| or_none(id.map(|id| id.index));
     let position = view.status.position.unwrap_or_default();
     let voters = group.members.iter().filter(|member| member.voter).count();
-    let summary = match view.status.problems.join("; ") {
-        none if none.is_empty() && group.members.len() == 1 => "1 node, which votes".to_owned(),
-        none if none.is_empty() => format!("{} nodes, of which {voters} vote", group.members.len()),
-        problems => problems.replace(char::is_control, " "),
+    let nodes = match group.members.len() {
+        1 => "1 node, which votes".to_owned(),
+        count => format!("{count} nodes, of which {voters} vote"),
     };
+    let nodes = (view.status.health() == proto::Health::Healthy).then_some(nodes);
+    let summary = Vec::from_iter(nodes.into_iter().chain(view.status.problems.clone()));
+    let summary = summary.join("; ").replace(char::is_control, " ");
     let health = name(view.status.health().as_str_name(), "HEALTH_");
     let mut text = format!("{health}: {summary}\n\n");
     let mut line = |what: &str, value: &str| {

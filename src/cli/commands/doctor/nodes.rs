@@ -44,22 +44,22 @@ impl Doctor {
                 return self.report("nodes", Outcome::failed(format!("{error:#}"), remedy));
             }
         };
-        let problems = status.problems.join("; ");
+        let problems = status.problems.join("; ").replace(char::is_control, " ");
         let remedy = "`flotilla admin status` has the details.";
         self.report(
             "nodes",
             match status.health() {
-                Health::Healthy => {
+                Health::Healthy if problems.is_empty() => {
                     Outcome::ok(format!("the region of node {} is healthy", checks.node))
                 }
-                Health::Degraded => Outcome::warning(problems, remedy),
+                Health::Healthy | Health::Degraded => Outcome::warning(problems, remedy),
                 _ => Outcome::failed(problems, remedy),
             },
         );
         if let Some(certificate) = &status.certificate {
             let state = admin::describe_certificate(certificate);
             let cause = certificate.failure.replace(char::is_control, " ");
-            let remedy = "Check that the name leads only to the nodes, that their port 443 is open, and that they reach the authority.";
+            let remedy = "Check that the name leads only to the nodes, that their port 443 is open, and that they reach and trust the authority.";
             let outcome = match (certificate.expires_at_ms, &*cause) {
                 (Some(_), "") => Outcome::ok(state),
                 (Some(_), cause) => Outcome::warning(format!("{state}: {cause}"), remedy),

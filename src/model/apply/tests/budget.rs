@@ -18,9 +18,13 @@ fn bytes(replica: &Replica) -> usize {
 }
 
 fn trunk(size: usize) -> Value {
+    record(EntryKind::InboundTrunk, size)
+}
+
+fn record(kind: EntryKind, size: usize) -> Value {
     Value::Opaque {
         project: None,
-        key: EntryKind::InboundTrunk.key("ST_1".into()),
+        key: kind.key("ST_1".into()),
         name: String::new(),
         sealed: Sealed(vec![0; size]),
         index: Vec::new(),
@@ -161,6 +165,7 @@ fn full_state_lets_calls_continue_and_never_refuses_a_removal_or_a_takeover() {
         Command::MoveToStandby { moves },
         Command::PutNode(node(4, 1)),
         Command::Expire,
+        CatalogCommand::Create(record(EntryKind::Acme, 4_000)).into(),
     ] {
         assert!(passes(&command, 100 * budget), "{command:?}");
     }

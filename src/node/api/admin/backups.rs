@@ -15,6 +15,7 @@ use flotilla_raft::interval::aligned_interval;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _};
+use sha2::Digest as _;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tracing::{info, warn};
@@ -30,7 +31,6 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_mins(1);
 const CHECK_TIMEOUT: Duration = Duration::from_mins(10);
 /// The folder in the default store.
 const FOLDER: &str = "flotilla-backups";
-const SUFFIX: &str = ".backup";
 
 impl AdminContext {
     /// Returns a backup of this region, and whether it has the usage.
@@ -103,14 +103,11 @@ impl Schedule {
                 Ok(())
             };
             let problem = result.err().map(|error| {
-                let age = if newest == 0 {
-                    "none".to_owned()
-                } else {
-                    format!("that of {}", time::format(newest))
+                let age = match newest {
+                    0 => "It has found no earlier one".to_owned(),
+                    at => format!("The newest is that of {}", time::format(at)),
                 };
-                format!(
-                    "node {own} cannot finish its scheduled backup: {error:#}. The newest is {age}"
-                )
+                format!("node {own} cannot finish its scheduled backup: {error:#}. {age}")
             });
             let mut known = self
                 .context
@@ -157,7 +154,14 @@ impl Schedule {
     async fn check(&self, newest: &mut u64) -> anyhow::Result<()> {
         let failed = |error: object_store::Error| match self.objects {
             Some(_) => anyhow::anyhow!(describe(&error)),
-            None => anyhow::anyhow!(error.to_string()),
+            None => {
+                let folder = self.config.directory.clone().unwrap_or_default();
+                anyhow::anyhow!(
+                    "{}: {}",
+                    folder.display(),
+                    anyhow::Error::from(error).root_cause()
+                )
+            }
         };
         let (objects, folder) = self.open().await?;
         let source = &self.context.backup_source;
@@ -168,6 +172,11 @@ impl Schedule {
             )
         };
         let prefix = format!("{}.{}.", plain(&source.cluster_name), plain(&source.region));
+        // Two clusters with the same name may share a place, and so may a lost one and its empty successor.
+        let cluster = (self.context.group.cluster_id()).context("the node is in no cluster")?;
+        let hash = sha2::Sha256::digest(format!("{cluster} {}", source.region));
+        let id = u32::from_be_bytes(*hash.first_chunk().expect("SHA-256 has 32 bytes"));
+        let suffix = format!(".{id:08x}.backup");
         let listed = objects
             .list_with_delimiter(Some(&folder))
             .await
@@ -177,7 +186,7 @@ impl Schedule {
                 one.location
                     .filename()?
                     .strip_prefix(&prefix)?
-                    .strip_suffix(SUFFIX)?,
+                    .strip_suffix(&suffix)?,
             )
         }));
         let now = wall_clock_ms();
@@ -188,7 +197,7 @@ impl Schedule {
         let path = |at: u64| {
             folder
                 .clone()
-                .join(format!("{prefix}{}{SUFFIX}", stamp(at)))
+                .join(format!("{prefix}{}{suffix}", stamp(at)))
         };
         if *newest + self.config.interval.as_millis() as u64 <= now {
             let taken = self.context.take_backup().await;

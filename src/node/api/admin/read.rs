@@ -46,7 +46,8 @@ impl AdminService {
                 )
         };
         let before = group.state();
-        let (has_quorum, key_problem) = tokio::join!(has_quorum, self.key_problem(&before));
+        // Warnings leave the region healthy, because a rolling restart waits for that, and may be their cure.
+        let (has_quorum, mut warnings) = tokio::join!(has_quorum, self.node_warnings(&before));
         let status = group.status();
         let state = group.state();
         let absent = status.members.iter().filter_map(|member| {
@@ -72,18 +73,9 @@ impl AdminService {
             }
         });
         let mut problems: Vec<_> = absent.chain(self.context.relay_health.problems()).collect();
-        // These leave the region healthy, because a rolling restart waits for that, and may be their cure.
-        let mut warnings = Vec::from_iter(key_problem);
         warnings.extend(self.context.history.problem());
         let certificate = self.context.acme.as_ref().and_then(|acme| acme.report());
         warnings.extend(certificate.as_ref().and_then(|one| one.problem()));
-        warnings.extend(
-            self.context
-                .backup_problem
-                .lock()
-                .ok()
-                .and_then(|one| one.clone()),
-        );
         if let Some(budget) = group.nearly_used_budget() {
             warnings.push(format!(
                 "the state has {} bytes, and new rooms are refused at its budget of {budget}: delete rooms or \

@@ -1,4 +1,4 @@
-//! Collects what each node knows only of itself: its API keys, and the progress of its drain.
+//! Collects what each node knows only of itself: its API keys, its scheduled backups, and the progress of its drain.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,6 +43,8 @@ impl AdminService {
             recordings: remaining.recordings as u32,
             closed: remaining.is_closed,
             copies_history: remaining.copies_history,
+            backup_problem: (context.backup_problem.lock().ok())
+                .and_then(|problem| problem.clone()),
         }
     }
 
@@ -70,8 +72,8 @@ impl AdminService {
         all
     }
 
-    /// Compares the API keys of this region's nodes, and of one node of each other region.
-    pub(super) async fn key_problem(&self, state: &State) -> Option<String> {
+    /// Returns the warnings about this region's nodes, and about one node of each other region.
+    pub(super) async fn node_warnings(&self, state: &State) -> Vec<String> {
         let mesh = &self.context.mesh;
         let of_others = state.regions.others().filter_map(|(region, _)| {
             let mut nodes = state.nodes_in(region);
@@ -82,7 +84,10 @@ impl AdminService {
             .map(|node| node.id)
             .chain(of_others.map(|node| node.id))
             .collect();
-        key_problem(&self.reports(nodes).await)
+        let reports = self.reports(nodes).await;
+        let keys = key_problem(&reports);
+        let backups = reports.into_iter().filter_map(|one| one.backup_problem);
+        keys.into_iter().chain(backups).collect()
     }
 
     /// Returns what each draining node waits for. An empty list means that it is drained.

@@ -3,11 +3,14 @@
 //! [`flotilla_control::acme`] decides when this node orders, and [`order`] talks to the authority.
 
 use std::ops::Range;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use flotilla_config::AcmeConfig;
-use flotilla_control::acme::{ORDER_MS_MAX, is_pausing, next_order_at, renewal_at, turn_ms};
+use flotilla_control::acme::{
+    ORDER_MS_MAX, UNANSWERED_MAX, is_pausing, next_order_at, renewal_at, turn_ms, wasted_pause_ms,
+};
 use flotilla_history::time::format;
 use flotilla_model::State;
 use flotilla_model::catalog::{CatalogCommand, EntryKey, EntryKind, Value};
@@ -15,6 +18,7 @@ use flotilla_model::id::{NodeId, UnixMillis};
 use flotilla_raft::Lane;
 use flotilla_raft::interval::aligned_interval;
 use flotilla_signal::seal::Cipher;
+use futures_util::FutureExt as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::Digest as _;
@@ -42,8 +46,6 @@ const SHARE_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_ORDER_DELAY: Duration = Duration::from_secs(2);
 /// How long a node tries to store a certificate. Another order would count toward the authority's limits.
 const STORE_TIME: Duration = Duration::from_mins(10);
-/// Let's Encrypt issues the same names five times a week.
-const DUPLICATE_PAUSE_MS: u64 = 2 * 86_400_000;
 /// The names of the two entries of one configuration. Two regions that both order must not lose a certificate.
 const CERTIFICATE: &str = "certificate";
 const ORDERS: &str = "orders";
@@ -65,6 +67,8 @@ struct Orders {
     /// The credentials of `instant_acme`, in JSON.
     account: Option<String>,
     attempts: u32,
+    /// How many of them may have got a certificate.
+    wasted: u32,
     next_at: u64,
     /// The node and the boot that order now, and when they have begun.
     running: Option<(u64, u64, u64)>,
@@ -78,6 +82,8 @@ pub struct Report {
     pub domains: Vec<String>,
     /// `None` until the first order has succeeded.
     pub expires_at: Option<u64>,
+    /// Until then, the expiry of an earlier configuration's certificate, which is still in use.
+    pub former_expires_at: Option<u64>,
     /// The time of the renewal, or of the next attempt.
     pub next_order_at: u64,
     /// Why the last order has failed.
@@ -92,6 +98,10 @@ impl Report {
         let state = match self.expires_at {
             Some(at) => format!(
                 "the certificate for {names} is valid until {}, and its renewal has failed",
+                format(at)
+            ),
+            None if let Some(at) = self.former_expires_at => format!(
+                "there is no certificate for {names} yet, and the former one is valid until {}",
                 format(at)
             ),
             None => format!("there is no certificate for {names} yet"),
@@ -128,6 +138,8 @@ pub struct Acme {
 pub struct Memory {
     /// The times of the catalog's entries that the TLS ports serve.
     served: Vec<UnixMillis>,
+    /// The expiry of the preferred one of them.
+    served_until: Option<u64>,
     /// Why the log has not taken the order that is due.
     write_error: Option<String>,
 }
@@ -191,16 +203,22 @@ impl Acme {
         Ok(())
     }
 
-    /// Replaces an entry, and repeats that through an election.
-    async fn store(&self, key: EntryKey, content: &(impl Serialize + Sync)) -> anyhow::Result<()> {
+    /// Replaces an entry while `is_wanted`, and repeats that through an election. Returns whether it has done so.
+    async fn store(
+        &self,
+        key: EntryKey,
+        content: &(impl Serialize + Sync),
+        is_wanted: impl Fn(&State) -> bool,
+    ) -> anyhow::Result<bool> {
         let begun = Instant::now();
         loop {
-            match self
-                .write(&self.remote.group.state(), key.clone(), content)
-                .await
-            {
+            let state = self.remote.group.state();
+            if !is_wanted(&state) {
+                return Ok(false);
+            }
+            match self.write(&state, key.clone(), content).await {
                 Err(_) if begun.elapsed() < STORE_TIME => sleep(TICK).await,
-                result => return result,
+                result => return result.map(|()| true),
             }
         }
     }
@@ -215,7 +233,13 @@ impl Acme {
             .read(&state, &key_of(config, ORDERS))
             .unwrap_or_default();
         let expires_at = issued.as_ref().map(|one| one.validity.end);
-        (self.metrics.certificate_expiry).set((expires_at.unwrap_or(0) / 1000).cast_signed());
+        let former_expires_at = if expires_at.is_none() {
+            self.memory().served_until
+        } else {
+            None
+        };
+        let seconds = expires_at.or(former_expires_at).unwrap_or(0) / 1000;
+        self.metrics.certificate_expiry.set(seconds.cast_signed());
         let is_due =
             (issued.as_ref()).is_none_or(|one| renewal_at(&one.validity) <= wall_clock_ms());
         let unwritten = self.memory().write_error.clone();
@@ -239,6 +263,7 @@ impl Acme {
         Some(Report {
             domains: config.domains.clone(),
             expires_at,
+            former_expires_at,
             next_order_at: (issued.map_or(0, |one| renewal_at(&one.validity))).max(orders.next_at),
             failure: failure.map(|(_, text)| text),
         })
@@ -257,19 +282,20 @@ impl Acme {
             all.iter()
                 .filter_map(|value| Some(state.entry(&value.key())?.written_at)),
         );
-        let served = &mut self.memory().served;
-        if *served == times {
+        let mut memory = self.memory();
+        if memory.served == times {
             return;
         }
-        *served = times;
+        memory.served = times;
         let mut all = Vec::from_iter(
             all.into_iter()
                 .filter_map(|value| Some((value.key() == own, self.open::<Issued>(value)?))),
         );
         all.sort_by_key(|(is_own, one)| std::cmp::Reverse((*is_own, one.validity.end)));
-        let identities = all
-            .iter()
-            .filter_map(|(_, one)| TlsIdentity::from_pem(&one.chain, &one.key).ok());
+        memory.served_until = all.first().map(|(_, one)| one.validity.end);
+        let identities = all.iter().filter_map(|(is_own, one)| {
+            Some((*is_own, TlsIdentity::from_pem(&one.chain, &one.key).ok()?))
+        });
         self.certificates.set_issued(identities.collect());
         if let Some((true, one)) = all.first() {
             info!(
@@ -315,13 +341,17 @@ impl Acme {
                     && since.elapsed() >= self.turn(&state)
                 {
                     due_since = None;
-                    let error = self.attempt(&state, config, orders).await.err();
-                    let error =
-                        error.map(|error| format!("the log does not take the order: {error:#}"));
+                    let attempted = self.attempt(&state, config, orders).await;
+                    let error = attempted
+                        .as_ref()
+                        .err()
+                        .map(|error| format!("the log does not take the order: {error:#}"));
                     let known = std::mem::replace(&mut self.memory().write_error, error.clone());
                     if let Some(error) = error.filter(|error| known.as_ref() != Some(error)) {
                         info!("{error}");
                     }
+                    // This pause also holds if another node, with a wrong clock, overwrites the stored one.
+                    sleep(attempted.unwrap_or_default()).await;
                 }
             }
         };
@@ -363,12 +393,13 @@ impl Acme {
         Duration::from_millis(turn_ms(own.unwrap_or(0), all.len(), is_leader))
     }
 
+    /// Orders once, and returns the pause before the next order.
     async fn attempt(
         &self,
         state: &State,
         config: &AcmeConfig,
         mut orders: Orders,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Duration> {
         let own = self.remote.mesh.own_id();
         let begun = wall_clock_ms();
         orders.attempts = orders.attempts.saturating_add(1);
@@ -377,18 +408,34 @@ impl Acme {
         self.write(state, key_of(config, ORDERS), &orders).await?;
         info!(domains = ?config.domains, attempt = orders.attempts, "this node orders the certificate");
 
+        // While this node is frozen, another one takes over. Its account, pause and challenges must then stay.
+        let running = orders.running;
+        let is_ours = |state: &State| {
+            let stored = self.read::<Orders>(state, &key_of(config, ORDERS));
+            stored.is_some_and(|stored| stored.running == running)
+        };
         let authority = Authority::new(config);
         let ordering = async {
             let had_account = orders.account.is_some();
             let account = authority.account(&mut orders.account).await?;
             if !had_account {
-                let stored = self.store(key_of(config, ORDERS), &orders).await;
+                let stored = self.store(key_of(config, ORDERS), &orders, &is_ours).await;
                 stored.map_err(|error| Failure(Cause::Cluster, error.to_string()))?;
             }
-            authority
-                .order(&account, async |challenges| self.share(challenges).await)
-                .await
+            let share = async |challenges| {
+                if !(self.remote.group.read().await).is_ok_and(|state| is_ours(&state)) {
+                    let text = "the log does not confirm that this node still orders";
+                    return Err(Failure(Cause::Cluster, text.to_owned()));
+                }
+                self.share(challenges).await
+            };
+            authority.order(&account, share).await
         };
+        // No answer of an authority may stop a node, and each node in turn.
+        let ordering = AssertUnwindSafe(ordering).catch_unwind().map(|ordered| {
+            let text = "the authority gives no valid answer".to_owned();
+            ordered.unwrap_or(Err(Failure(Cause::Unreachable, text)))
+        });
         let ordered = timeout(Duration::from_millis(ORDER_MS_MAX), ordering).await;
         let late = || {
             Failure(
@@ -399,12 +446,10 @@ impl Acme {
                 ),
             )
         };
-        let mut pause_ms = authority.retry_after_ms();
         let failure = match ordered.unwrap_or_else(|_| Err(late())) {
             Ok(issued) => {
-                self.store(key_of(config, CERTIFICATE), &issued).await?;
-                // This counts only if the certificate is due at once.
-                pause_ms = Some(DUPLICATE_PAUSE_MS);
+                self.store(key_of(config, CERTIFICATE), &issued, |_| true)
+                    .await?;
                 let text =
                     "the new certificate is already due for renewal: check this node's clock";
                 (renewal_at(&issued.validity) <= wall_clock_ms())
@@ -415,7 +460,17 @@ impl Acme {
         orders.running = None;
         match failure {
             Some(Failure(cause, text)) => {
-                orders.next_at = next_order_at(wall_clock_ms(), orders.attempts, pause_ms);
+                let mut pause_ms = authority.retry_after_ms();
+                if authority.may_have_issued() {
+                    orders.wasted = orders.wasted.saturating_add(1);
+                    pause_ms = pause_ms.max(Some(wasted_pause_ms(orders.wasted)));
+                }
+                let attempts = if authority.has_answered() {
+                    orders.attempts
+                } else {
+                    orders.attempts.min(UNANSWERED_MAX)
+                };
+                orders.next_at = next_order_at(wall_clock_ms(), attempts, pause_ms);
                 warn!(
                     error = text,
                     next = format(orders.next_at),
@@ -426,13 +481,21 @@ impl Acme {
             }
             None => {
                 orders.attempts = 0;
+                orders.wasted = 0;
                 orders.next_at = next_order_at(begun, 1, None);
                 orders.failure = None;
             }
         }
-        // Without challenges, the call also makes each node serve a new certificate at once.
-        self.offer(&ChallengesRequest::default()).await;
-        self.store(key_of(config, ORDERS), &orders).await
+        if self
+            .store(key_of(config, ORDERS), &orders, &is_ours)
+            .await?
+        {
+            // Without challenges, the call also makes each node serve a new certificate at once.
+            self.offer(&ChallengesRequest::default()).await;
+        }
+        Ok(Duration::from_millis(
+            orders.next_at.saturating_sub(wall_clock_ms()),
+        ))
     }
 
     /// Gives each reachable node of all regions the challenges. Returns those that have not confirmed.

@@ -33,8 +33,8 @@ const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 /// The node's TLS certificates. The first one serves clients without SNI.
 pub struct Certificates {
     files: Vec<(TlsFiles, watch::Sender<TlsIdentity>)>,
-    /// Those of the catalog, the preferred one first.
-    issued: watch::Sender<Vec<TlsIdentity>>,
+    /// Those of the catalog, the preferred one first. Each says whether it is the one that `tls.acme` asks for.
+    issued: watch::Sender<Vec<(bool, TlsIdentity)>>,
     /// The answer to an ACME authority for each name.
     challenges: watch::Sender<HashMap<String, Arc<ServerConfig>>>,
 }
@@ -116,7 +116,7 @@ fn challenge(domain: &str, digest: &[u8]) -> anyhow::Result<Arc<ServerConfig>> {
 }
 
 impl Certificates {
-    pub(super) fn set_issued(&self, all: Vec<TlsIdentity>) {
+    pub(super) fn set_issued(&self, all: Vec<(bool, TlsIdentity)>) {
         self.issued.send_replace(all);
     }
 
@@ -153,8 +153,12 @@ impl Certificates {
             name.is_none_or(|name| one.is_for(name))
                 .then(|| one.config.clone())
         };
-        let of_file = self.files.iter().find_map(|(_, one)| serve(&one.borrow()));
-        of_file.or_else(|| self.issued.borrow().iter().find_map(serve))
+        let issued = self.issued.borrow();
+        // Nobody renews a file for a name that the cluster orders itself.
+        let ordered = issued.iter().find(|(is_own, _)| *is_own && name.is_some());
+        (ordered.and_then(|(_, one)| serve(one)))
+            .or_else(|| self.files.iter().find_map(|(_, one)| serve(&one.borrow())))
+            .or_else(|| issued.iter().find_map(|(_, one)| serve(one)))
     }
 
     /// Reloads changed files until the task is dropped. After an error, the last valid certificate

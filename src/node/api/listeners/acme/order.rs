@@ -1,5 +1,6 @@
 //! Orders one certificate from an ACME authority (RFC 8555), with the challenge `tls-alpn-01` (RFC 8737).
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -30,6 +31,12 @@ const FAILURE_CHARS_MAX: usize = 500;
 const POLLING: RetryPolicy = RetryPolicy::new()
     .backoff(1.4)
     .timeout(Duration::from_secs(75));
+/// The pauses before further attempts to fetch a certificate. Without it, its key and one of few issuances are lost.
+const FETCH_PAUSES: [Duration; 3] = [
+    Duration::from_secs(2),
+    Duration::from_secs(8),
+    Duration::from_secs(30),
+];
 
 /// The kind of a failure, for the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -88,10 +95,11 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let Error::Api(problem) = &error else {
             let error = anyhow::Error::from(error);
-            return Self(
-                Cause::Unreachable,
-                short(format!("the authority gives no valid answer: {error:#}")),
+            let text = format!(
+                "the authority of tls.acme.directory_url gives no valid answer, or tls.acme.ca_file lacks its root ({})",
+                short(error.root_cause())
             );
+            return Self(Cause::Unreachable, text);
         };
         let cause = match problem
             .r#type
@@ -118,7 +126,8 @@ pub(super) fn trust(config: &AcmeConfig) -> Result<Trust, ConfigError> {
     Ok(roots.map_or(Trust::System, Trust::Roots))
 }
 
-/// `instant_acme` does not pass on the `Retry-After` of a refusal, so this client notes it.
+/// `instant_acme` does not pass on the `Retry-After` of a refusal, so this client notes the longest one.
+/// An answer without one counts as no time.
 struct Http {
     client: Client<Connector, BodyWrapper<Bytes>>,
     retry_after: Arc<Mutex<Option<Duration>>>,
@@ -134,9 +143,8 @@ impl HttpClient for Http {
         Box::pin(async move {
             let response = response.await.map_err(|error| Error::Other(error.into()))?;
             let response = response.map_err(|error| Error::Other(error.into()))?;
-            if !response.status().is_success() {
-                *retry_after.lock().unwrap_or_else(PoisonError::into_inner) = delay_of(&response);
-            }
+            let mut longest = retry_after.lock().unwrap_or_else(PoisonError::into_inner);
+            *longest = longest.max(Some(delay_of(&response).unwrap_or_default()));
             Ok(response
                 .map(|body| Limited::new(body, RESPONSE_BYTES_MAX))
                 .into())
@@ -159,6 +167,7 @@ fn delay_of<B>(response: &Response<B>) -> Option<Duration> {
 pub(super) struct Authority<'a> {
     config: &'a AcmeConfig,
     retry_after: Arc<Mutex<Option<Duration>>>,
+    may_have_issued: AtomicBool,
 }
 
 impl<'a> Authority<'a> {
@@ -166,10 +175,20 @@ impl<'a> Authority<'a> {
         Self {
             config,
             retry_after: Arc::default(),
+            may_have_issued: AtomicBool::new(false),
         }
     }
 
-    /// Returns the pause that the last refusal has asked for.
+    pub(super) fn has_answered(&self) -> bool {
+        self.retry_after_ms().is_some()
+    }
+
+    /// Whether the order has got so far that it may count toward the authority's limit on certificates.
+    pub(super) fn may_have_issued(&self) -> bool {
+        self.may_have_issued.load(Ordering::Relaxed)
+    }
+
+    /// Returns the longest pause that the authority has asked for.
     pub(super) fn retry_after_ms(&self) -> Option<u64> {
         let delay = *self
             .retry_after
@@ -260,8 +279,21 @@ impl<'a> Authority<'a> {
             }
             Err(error) => return Err(error.into()),
         }
-        let key = order.finalize().await?;
-        let chain = order.poll_certificate(&POLLING).await?;
+        self.may_have_issued.store(true, Ordering::Relaxed);
+        let key = order.finalize().await.inspect_err(|error| {
+            self.may_have_issued
+                .store(!is_refusal(error), Ordering::Relaxed);
+        })?;
+        let mut pauses = FETCH_PAUSES.into_iter();
+        let chain = loop {
+            match (order.poll_certificate(&POLLING).await, pauses.next()) {
+                (Err(error), Some(pause)) if !is_refusal(&error) => {
+                    let asked = Duration::from_millis(self.retry_after_ms().unwrap_or(0));
+                    tokio::time::sleep(pause.max(asked)).await;
+                }
+                (chain, _) => break chain?,
+            }
+        };
         let validity = TlsIdentity::from_pem(&chain, &key)
             .and_then(|identity| identity.validity_for(&self.config.domains));
         let unusable = |error| {
@@ -278,6 +310,10 @@ impl<'a> Authority<'a> {
             key,
         })
     }
+}
+
+fn is_refusal(error: &Error) -> bool {
+    matches!(error, Error::Api(problem) if problem.status.is_none_or(|status| status < 500))
 }
 
 async fn failed_challenge(mut all: Authorizations<'_>) -> Option<Failure> {
