@@ -154,7 +154,7 @@ impl Certificates {
                 .then(|| one.config.clone())
         };
         let issued = self.issued.borrow();
-        // Nobody renews a file for a name that the cluster orders itself.
+        // The file of a name that the cluster orders itself is no longer renewed.
         let ordered = issued.iter().find(|(is_own, _)| *is_own && name.is_some());
         (ordered.and_then(|(_, one)| serve(one)))
             .or_else(|| self.files.iter().find_map(|(_, one)| serve(&one.borrow())))
