@@ -1,4 +1,4 @@
-"""This build reads the data directories and the backup of every release.
+"""This build reads the data directories, the backup and the history of every release.
 
 `python test_releases.py` adds those of the binary's version to `releases/`. Never change the files of a release."""
 
@@ -9,18 +9,22 @@ import pathlib
 import shutil
 import subprocess
 import tarfile
+import time
 
 import pytest
 from backend import signed
 from cluster import Cluster, binary
-from history import History
+from history import History, short_call, soon, totals
 from media import Client, together
-from projects import Project
+from projects import OK, Project, play, rpc
+from test_clock import HOUR, shift_clocks
+from uploads import Insights, Sample, download
 from whip import create
 
 RELEASES = pathlib.Path(__file__).with_name("releases")
 # The first room is in the snapshot, and the second only in the log.
 ROOMS = "in-snapshot", "in-log"
+PROJECT = "past"
 CENTURY = 100 * 365 * 86400
 SETTINGS = {"worker_bus": {"password": "the password of the workers"}}
 # For each list, the fields that do not change with time or with the node's address.
@@ -64,49 +68,119 @@ async def assert_history_works(cluster, lists):
     assert (await history.cli("usage"))["connection_seconds"] < 600
 
 
-@pytest.mark.parametrize("source", ["data.tar.xz", "backup"])
-@pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.glob("*")))
-def test_node_serves_the_stored_state_of_a_release(release, source):
+@contextlib.contextmanager
+def alone(path):
+    """Runs one node on a backup, or on the data directory of an archive."""
     cluster = Cluster(nodes=1)
-    node, path = cluster.node(1), RELEASES / release / source
+    node = cluster.node(1)
     node.write_config([], SETTINGS)
-    if source == "backup":
+    if path.name.endswith("backup"):
         cluster.cli("cluster", "restore", str(path), "--config", str(node.config))
     else:
         shutil.unpack_archive(path, node.folder)
     node.start()
     try:
         cluster.wait(node.healthy, 30, "the node starts")
-        lists = asyncio.run(read_lists(cluster))
-        assert lists == json.loads(path.with_name("lists.json").read_text())
-        for ingress in lists["Ingress/ListIngress"].values():
-            asyncio.run(create(f"{cluster.url(1)}/w", ingress["stream_key"]))
-        asyncio.run(assert_history_works(cluster, lists))
+        yield cluster
     finally:
         node.kill()
     cluster.check_logs()
 
 
-@pytest.mark.parametrize("release", sorted(path.parent.name for path in RELEASES.glob("*/cluster.tar.xz")))
-def test_three_nodes_of_a_release_all_restart_on_this_build(release):
-    cluster, path = Cluster(nodes=3), RELEASES / release / "cluster.tar.xz"
-    shutil.unpack_archive(path, cluster.folder)
-    try:
+@pytest.mark.parametrize("source", ["data.tar.xz", "backup"])
+@pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.glob("*")))
+def test_node_serves_the_stored_state_of_a_release(release, source):
+    path = RELEASES / release / source
+    with alone(path) as cluster:
+        lists = asyncio.run(read_lists(cluster))
+        assert lists == json.loads(path.with_name("lists.json").read_text())
+        for ingress in lists["Ingress/ListIngress"].values():
+            asyncio.run(create(f"{cluster.url(1)}/w", ingress["stream_key"]))
+        asyncio.run(assert_history_works(cluster, lists))
+
+
+@contextlib.contextmanager
+def restarted(archive):
+    """Runs three nodes on the data directories of an archive."""
+    cluster = Cluster(nodes=3)
+    shutil.unpack_archive(archive, cluster.folder)
+    with contextlib.ExitStack() as cleanup:
         for node in cluster.nodes:
             node.write_config([one.cluster_address for one in cluster.nodes], SETTINGS)
             node.start()
+            cleanup.callback(node.kill)
         for node in cluster.nodes:
             cluster.wait(node.healthy, 40, f"node {node.number} starts")
+        yield cluster
+    cluster.check_logs()
+
+
+@pytest.mark.parametrize("release", sorted(path.parent.name for path in RELEASES.glob("*/cluster.tar.xz")))
+def test_three_nodes_of_a_release_all_restart_on_this_build(release):
+    path = RELEASES / release / "cluster.tar.xz"
+    with restarted(path) as cluster:
         lists = asyncio.run(read_lists(cluster))
         assert lists == json.loads(path.with_name("cluster.json").read_text())
         versions = {node["version"].split("+")[0] for node in cluster.admin("nodes")["nodes"]}
         assert versions == {cluster.cli("--version").stdout.split()[1]}
         asyncio.run(fill(cluster, "after-the-upgrade"))
         asyncio.run(assert_history_works(cluster, lists))
-    finally:
+
+
+async def read_call(history, session):
+    """Returns what a node has of an ended call: its page, its project's usage, and its agent's uploads."""
+
+    async def admin(method, **request):
+        status, response = await rpc(history.cluster, method, {"session_id": session} | request, project=history.project.id, node=history.node)
+        assert status == OK, response
+        return response
+
+    shown, conversation = await history.cli("show", session), await admin("GetConversation")
+    records = {name: (await admin("ListAgentRecords", signal=number))["records"] for number, name in enumerate(["spans", "logs", "metrics"])}
+    return {
+        "session": shown["session"],
+        "events": shown["events"],
+        "participants": [one | {"diagnosis": None, "gaps": None} for one in shown["participants"]],
+        "usage": totals(await history.cli("usage")),
+        "conversation": conversation["items"],
+        "records": {name: list(map(json.loads, texts)) for name, texts in records.items()},
+        "audio": [(await download(history.cluster.url(history.node) + one["path"]))[2].hex() for one in conversation["audio"]],
+    }
+
+
+def without_additions(read, stored):
+    """Returns `read` without the fields that `stored` lacks, because a later release may add some."""
+    match read, stored:
+        case dict(), dict():
+            return {name: without_additions(value, stored[name]) for name, value in read.items() if name in stored}
+        case list(), list() if len(read) == len(stored):
+            return list(map(without_additions, read, stored))
+    return read
+
+
+@pytest.mark.parametrize("release", [*sorted(path.parent.name for path in RELEASES.glob("*/history.json")), pytest.param(None, marks=pytest.mark.long)])
+def test_history_of_a_release_is_whole_on_each_node_and_its_usage_in_the_backup(release, tmp_path, monkeypatch):
+    """Without a release, this build writes the files, as the next release will."""
+    folder = RELEASES / release if release else tmp_path
+    if not release:
+        write_history(folder)
+    stored = json.loads((folder / "history.json").read_text())
+    # Retention would delete the call by today's date.
+    shift_clocks(tmp_path, monkeypatch)(stored["written_at"] + HOUR - time.time())
+
+    def history(cluster, node):
+        return History(Project(cluster, PROJECT, stored["project"]), node)
+
+    with restarted(folder / "history.tar.xz") as cluster:
         for node in cluster.nodes:
-            node.kill()
-    cluster.check_logs()
+            read = asyncio.run(read_call(history(cluster, node.number), stored["call"]["session"]["id"]))
+            assert without_additions(read, stored["call"]) == stored["call"]
+    with alone(folder / "history.backup") as cluster:
+
+        async def has_usage():
+            assert totals(await history(cluster, 1).cli("usage")) == stored["call"]["usage"]
+
+        asyncio.run(soon(has_usage))
 
 
 async def fill(cluster, room):
@@ -149,12 +223,36 @@ async def write_node(cluster, folder):
         archive.add(node.folder / "data", "data")
 
 
+def pack(cluster, path):
+    with tarfile.open(path, "w:xz") as archive:
+        for node in cluster.nodes:
+            archive.add(node.folder / "data", f"{node.folder.name}/data")
+
+
 async def write_cluster(cluster, folder):
     async with two_calls(cluster, folder / "cluster.json"):
         pass
-    with tarfile.open(folder / "cluster.tar.xz", "w:xz") as archive:
+    pack(cluster, folder / "cluster.tar.xz")
+
+
+def write_history(folder):
+    """Holds a whole call with each kind of upload on three nodes, and kills them."""
+
+    async def scenario(run):
+        callers, insights = await short_call(run, nodes=(1, 2), seconds=6), Insights(run.project)
+        await insights.has(await insights.store(Sample(callers[0].session, audio=b"OggS")))
+        await insights.ended(callers[0].session, callers)
+        await insights.has_usage((await insights.cli("show", callers[0].session))["session"])
+        stored = {"written_at": int(time.time()), "project": run.project.id, "call": await read_call(insights, callers[0].session)}
+        with (folder / "history.json").open("x") as file:
+            print(json.dumps(stored, indent=1), file=file)
+
+    with Cluster.running(settings=SETTINGS, colocate=False) as cluster:
+        play("ended", scenario, Project.create(cluster, PROJECT, "--user-data-recording", "true"))
+        cluster.cli("cluster", "backup", str(folder / "history.backup"), "--config", str(cluster.node(1).config))
         for node in cluster.nodes:
-            archive.add(node.folder / "data", f"{node.folder.name}/data")
+            node.kill()
+        pack(cluster, folder / "history.tar.xz")
 
 
 if __name__ == "__main__":
@@ -163,3 +261,5 @@ if __name__ == "__main__":
         if not (release / name).exists():
             with Cluster.running(nodes=count, settings=SETTINGS) as running:
                 asyncio.run(write(running, release))
+    if not (release / "history.tar.xz").exists():
+        write_history(release)
