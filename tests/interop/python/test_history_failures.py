@@ -293,7 +293,8 @@ def test_call_with_loss_is_still_bad_after_its_nodes_restart(engine, room, tmp_p
         for subject in shown, by_identity["ben"], stats:
             assert re.match(rf"bad {DOWNLINK}: up to \d+ % loss", subject["diagnosis"]), subject["diagnosis"]
         (downlink,) = (hop for hop in by_identity["ben"]["hops"] if hop["kind"] == "downlink")
-        assert 5 < max(one["loss_percent"] or 0 for one in downlink["history"]) < 30
+        # The share of an interval with a dozen packets is chance.
+        assert 5 < max(downlink["history"], key=lambda one: (one["loss_percent"] or 0) * one["packets"])["loss_percent"] < 30
         assert "loss" not in by_identity["anna"]["diagnosis"]
         return downlink
 
