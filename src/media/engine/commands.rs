@@ -336,7 +336,9 @@ impl Engine {
             tracing::warn!(peer = id.0, track = %track.sid, "the media engine refused a client's track, so its subscribers get no media");
             return;
         }
-        self.router.publish(now, id, &track, epoch);
+        if !self.router.publish(now, id, &track, epoch) {
+            return;
+        }
         self.announce(now, &track, Some(id));
         self.sync(now, id);
         if self

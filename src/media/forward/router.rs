@@ -249,10 +249,14 @@ impl Router {
         }
     }
 
-    /// Adds or updates a track that a local peer publishes.
-    pub fn publish(&mut self, now: Instant, peer: PeerId, track: &TrackInfo, epoch: Epoch) {
+    /// Adds or updates a track that a local peer publishes. Returns false if its publisher has moved on since `epoch`.
+    pub fn publish(&mut self, now: Instant, peer: PeerId, track: &TrackInfo, epoch: Epoch) -> bool {
         let key = self.track_or_new(&track.sid, track.kind);
         let known = &mut self.tracks[key];
+        // The reconciler can overtake a session, and sets the relay from the next home only once.
+        if matches!(known.source, TrackSource::Relay(_)) && epoch.0 < known.reference.epoch {
+            return false;
+        }
         known.set_source(now, TrackSource::Local(peer), track.kind, REORDER_CLIENT);
         known.reference.epoch = known.reference.epoch.max(epoch.0);
         known.set_flags(now, track);
@@ -268,6 +272,7 @@ impl Router {
         let layers = |section: &ReceiveSection| describe::section_layers(known, section);
         state.demux.rebind(&track.sid, key, layers);
         self.timers.select_soon(known);
+        true
     }
 
     /// Removes a local or relayed track, with its subscriptions and relays.

@@ -144,6 +144,43 @@ fn relayed_video_starts_at_once_with_a_new_key_frame_after_a_session_resume() {
 }
 
 #[test]
+fn subscriber_keeps_a_track_whose_publisher_passes_through_its_node() {
+    for (stay_ms, is_session_late) in [0, 1, 10, 25, 45, 200]
+        .into_iter()
+        .flat_map(|ms| [(ms, false), (ms, true)])
+    {
+        let mut world = World::new(3, 36);
+        let first = Publisher::audio(1, "TR_a");
+        let (peer, info, section) = (first.peer, first.info.clone(), first.section.clone());
+        world.publish(0, first);
+        world.subscribe(1, Subscriber::new(2, "TR_a", Kind::Audio, false));
+        world.route(&info, 0, 1, 1);
+        world.run_ms(500);
+        let move_to = |world: &mut World, node: usize, epoch| {
+            let (now, router) = (world.now, &mut world.nodes[node].router);
+            assert!(router.publish(now, peer, &info, Epoch(epoch)));
+            router.set_receive(now, peer, vec![section.clone()]);
+            router.peer_connected(now, peer);
+            world.publishers.get_mut(&peer).expect("has published").0 = node;
+        };
+        move_to(&mut world, 1, 2);
+        world.run_ms(stay_ms);
+        world.route(&info, 2, 1, 3);
+        let (now, standby) = (world.now, &mut world.nodes[1].router);
+        if is_session_late {
+            standby.publish(now, peer, &info, Epoch(2));
+        }
+        standby.remove_peer(now, peer);
+        world.run_ms(stay_ms);
+        move_to(&mut world, 2, 3);
+        let before = world.subscriber(2).packets();
+        world.run_ms(1_000);
+        let heard = world.subscriber(2).packets() - before;
+        assert!(heard >= 35, "{heard} after {stay_ms} ms, {is_session_late}");
+    }
+}
+
+#[test]
 fn relay_packets_with_a_stale_publisher_epoch_are_refused() {
     let mut world = World::new(3, 35);
     let old = Publisher::audio(1, "TR_a");
