@@ -44,6 +44,8 @@ pub use uploads::UploadError;
 
 /// How long rows gather for one transaction, and for one offer. A lower value costs CPU time.
 const BATCH_TIME: Duration = Duration::from_secs(1);
+/// How long a stopping node copies to a voter that is behind.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long changes gather in the feed, whose buffer has 4,096.
 const FEED_PAUSE: Duration = Duration::from_millis(200);
 /// Interval at which a voter with rooms notes that it runs. An outage is billed until that note.
@@ -214,7 +216,7 @@ impl History {
         tokio::join!(after_quorum, write);
     }
 
-    /// Writes the waiting rows, and gives the other stores a second to take them.
+    /// Writes the waiting rows, and gives the other stores a second to take them. New voters get longer.
     pub async fn stop(&self) {
         let this = self.clone();
         let finish = self.parts.runtime.spawn(async move {
@@ -223,6 +225,18 @@ impl History {
             }
         });
         let _ = timeout(BATCH_TIME, finish).await;
+        // In a replacement of all machines, this node may be the last one with the older rows.
+        let hand_over = async {
+            while self.database.is_none() && self.is_copying() {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        if timeout(HAND_OVER_TIMEOUT, hand_over).await.is_err() {
+            warn!(
+                "a voter still lacks a part of the history; before you delete this node's data, \
+                 start it again and run `flotilla node drain`"
+            );
+        }
     }
 }
 

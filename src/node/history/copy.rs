@@ -162,8 +162,8 @@ impl Inner {
         }
     }
 
-    /// Whether the database or a voter lacks more than the last second of this node's rows. A voter that refuses
-    /// them counts only while it answers pings, and no other one has them.
+    /// Whether the database or a voter lacks more than the last second of this node's rows. A voter counts
+    /// only while it answers pings, and one that refuses them only if no other one has them.
     #[must_use]
     pub fn is_copying(&self) -> bool {
         let progress = self.progress();
@@ -174,9 +174,8 @@ impl Inner {
         let mut sinks = self.sinks().into_iter().take_while(|_| self.is_on());
         sinks.any(|sink| match (sink, progress.sinks.get(&sink)) {
             (Sink::Region(..), _) | (_, Some(Delivery::Current(_))) => false,
-            (Sink::Voter(node, _), Some(Delivery::Failing)) => {
-                !is_excused && !self.parts.remote.mesh.is_unreachable(node)
-            }
+            (Sink::Voter(node, _), _) if self.parts.remote.mesh.is_unreachable(node) => false,
+            (Sink::Voter(..), Some(Delivery::Failing)) => !is_excused,
             _ => true,
         })
     }
