@@ -21,7 +21,7 @@ x-node: &node
   pull_policy: never
   command: [start]
   restart: unless-stopped
-  # A stop takes up to `drain.timeout` (30 s) and ten more seconds.
+  # A stop takes up to `drain.timeout` (30 s) and 14 s more.
   stop_grace_period: 45s
   user: 10001:10001
   read_only: true

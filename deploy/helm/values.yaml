@@ -43,7 +43,7 @@ storage:
 # `required` keeps pods on separate machines. `preferred` permits sharing one, without `hostNetwork`.
 antiAffinity: required
 
-# A stop takes up to `drain.timeout` (30 s) and ten more seconds.
+# A stop takes up to `drain.timeout` (30 s) and 14 s more.
 terminationGracePeriodSeconds: 45
 
 # A CPU limit would throttle the media threads.

@@ -44,8 +44,8 @@ pub use uploads::UploadError;
 
 /// How long rows gather for one transaction, and for one offer. A lower value costs CPU time.
 const BATCH_TIME: Duration = Duration::from_secs(1);
-/// How long a stopping node copies to a voter that is behind.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a stopping node copies to a voter that is behind. The whole stop must end within 45 s.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long changes gather in the feed, whose buffer has 4,096.
 const FEED_PAUSE: Duration = Duration::from_millis(200);
 /// Interval at which a voter with rooms notes that it runs. An outage is billed until that note.
@@ -119,6 +119,7 @@ struct Progress {
     outage: Range<u64>,
     /// Each task that fails now, since when, and why.
     faults: BTreeMap<&'static str, (u64, String)>,
+    has_begun_to_copy: bool,
     sinks: BTreeMap<copy::Sink, copy::Delivery>,
     /// The nodes that have offered rows since the start. Each has the time of its last offer, until that was complete.
     sources: BTreeMap<u64, Option<Instant>>,
@@ -226,8 +227,9 @@ impl History {
         });
         let _ = timeout(BATCH_TIME, finish).await;
         // In a replacement of all machines, this node may be the last one with the older rows.
+        let offers_to_voters = self.database.is_none() && self.progress().has_begun_to_copy;
         let hand_over = async {
-            while self.database.is_none() && self.is_copying() {
+            while offers_to_voters && self.is_copying() {
                 sleep(Duration::from_millis(20)).await;
             }
         };

@@ -62,6 +62,7 @@ impl History {
         let mut tasks = JoinSet::new();
         let mut running = BTreeMap::new();
         let mut ticker = aligned_interval(BATCH_TIME);
+        self.progress().has_begun_to_copy = true;
         loop {
             let wanted = self.sinks();
             for (sink, task) in running.extract_if(.., |sink, _| !wanted.contains(sink)) {
@@ -162,20 +163,21 @@ impl Inner {
         }
     }
 
-    /// Whether the database or a voter lacks more than the last second of this node's rows. A voter counts
-    /// only while it answers pings, and one that refuses them only if no other one has them.
+    /// Whether the database or a voter lacks more than the last second of this node's rows. A voter that refuses
+    /// them counts only while it answers pings, and no other one that answers has them.
     #[must_use]
     pub fn is_copying(&self) -> bool {
         let progress = self.progress();
-        let has_copy = (progress.sinks.iter())
-            .any(|one| matches!(one, (Sink::Voter(..), Delivery::Current(_))));
+        let answers = |node| !self.parts.remote.mesh.is_unreachable(node);
+        let has_copy = (progress.sinks.iter()).any(
+            |one| matches!(one, (Sink::Voter(node, _), Delivery::Current(_)) if answers(*node)),
+        );
         // A release without a history refuses all rows.
         let is_excused = has_copy || !self.group().state().all_read(FIRST_LOG_VERSION);
         let mut sinks = self.sinks().into_iter().take_while(|_| self.is_on());
         sinks.any(|sink| match (sink, progress.sinks.get(&sink)) {
             (Sink::Region(..), _) | (_, Some(Delivery::Current(_))) => false,
-            (Sink::Voter(node, _), _) if self.parts.remote.mesh.is_unreachable(node) => false,
-            (Sink::Voter(..), Some(Delivery::Failing)) => !is_excused,
+            (Sink::Voter(node, _), Some(Delivery::Failing)) => !is_excused && answers(node),
             _ => true,
         })
     }
