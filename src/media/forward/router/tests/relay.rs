@@ -151,13 +151,16 @@ fn subscriber_keeps_a_track_whose_publisher_passes_through_its_node() {
     {
         let mut world = World::new(3, 36);
         let first = Publisher::audio(1, "TR_a");
-        let (peer, info, section) = (first.peer, first.info.clone(), first.section.clone());
+        let peer = first.peer;
+        let info = first.info.clone();
+        let section = first.section.clone();
         world.publish(0, first);
         world.subscribe(1, Subscriber::new(2, "TR_a", Kind::Audio, false));
         world.route(&info, 0, 1, 1);
         world.run_ms(500);
         let move_to = |world: &mut World, node: usize, epoch| {
-            let (now, router) = (world.now, &mut world.nodes[node].router);
+            let now = world.now;
+            let router = &mut world.nodes[node].router;
             assert!(router.publish(now, peer, &info, Epoch(epoch)));
             router.set_receive(now, peer, vec![section.clone()]);
             router.peer_connected(now, peer);
@@ -166,7 +169,8 @@ fn subscriber_keeps_a_track_whose_publisher_passes_through_its_node() {
         move_to(&mut world, 1, 2);
         world.run_ms(stay_ms);
         world.route(&info, 2, 1, 3);
-        let (now, standby) = (world.now, &mut world.nodes[1].router);
+        let now = world.now;
+        let standby = &mut world.nodes[1].router;
         if is_session_late {
             standby.publish(now, peer, &info, Epoch(2));
         }
