@@ -9,7 +9,7 @@ set -euo pipefail
 cd "$1"
 new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days "${DAYS:-2}")
 if [ ! -f ca.pem ]; then
-  "${new[@]}" -subj /CN=test-authority -keyout ca.key -out ca.pem
+  "${new[@]}" -subj /CN=test-authority -keyout ca.key -out ca.pem -addext keyUsage=critical,keyCertSign
   mkdir -p .pki/nssdb
   certutil -d sql:.pki/nssdb -N --empty-password
   certutil -d sql:.pki/nssdb -A -n test-authority -t C,, -i ca.pem

@@ -74,9 +74,6 @@ class Site:
     def serial(self, number, name=DOMAIN):
         """Returns the serial number of the valid certificate that a node serves, or None."""
         context = ssl.create_default_context(cafile=self.root)
-        if self.files:
-            # The root of tests/certificate.sh names no key usage.
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.ports[number]), 5) as plain:
             return context.wrap_socket(plain, server_hostname=name).getpeercert()["serialNumber"]
 

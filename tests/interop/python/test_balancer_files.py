@@ -66,7 +66,6 @@ def balancing(program, cluster, folder, addresses):
     nodes = {f"10.0.0.{node.number}:7880": f"127.0.0.1:{node.port}" for node in cluster.nodes}
     environment = {"HOME": str(folder), "PATH": os.environ["PATH"] + ":/usr/sbin"}
     trust = ssl.create_default_context(cafile=folder / "ca.pem")
-    trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
     def is_ready():
         with contextlib.suppress(OSError), urllib.request.urlopen(f"https://localhost:{port}/readyz", timeout=1, context=trust):

@@ -153,7 +153,6 @@ def test_balancer_files_pass_the_recording_of_an_hour(program, room, tmp_path):
         session, audio = await new_session(run), secrets.token_bytes(35_000_000)
         headers = {"Authorization": f"Bearer {run.project.signed(observability={'write': True})}", "Content-Type": FORM}
         trust = ssl.create_default_context(cafile=tmp_path / "ca.pem")
-        trust.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
         async with aiohttp.request("POST", url.replace("wss", "https") + RECORDINGS, data=recording(session, audio=audio), headers=headers, ssl=trust) as response:
             assert response.status == 200

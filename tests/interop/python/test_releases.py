@@ -14,7 +14,7 @@ import time
 import pytest
 from backend import signed
 from cluster import Cluster, binary
-from history import History, short_call, soon, totals
+from history import History, facts, short_call, soon, totals
 from media import Client, together
 from projects import OK, Project, play, rpc
 from test_clock import HOUR, shift_clocks
@@ -138,9 +138,7 @@ async def read_call(history, session):
     shown, conversation = await history.cli("show", session), await admin("GetConversation")
     records = {name: (await admin("ListAgentRecords", signal=number))["records"] for number, name in enumerate(["spans", "logs", "metrics"])}
     return {
-        "session": shown["session"],
-        "events": shown["events"],
-        "participants": [one | {"diagnosis": None, "gaps": None} for one in shown["participants"]],
+        **dict(zip(["session", "events", "participants"], facts(shown), strict=True)),
         "usage": totals(await history.cli("usage")),
         "conversation": conversation["items"],
         "records": {name: list(map(json.loads, texts)) for name, texts in records.items()},
