@@ -208,9 +208,8 @@ async def fill(run):
     own |= await run.create_records(number)
     run.anna = await peer(run, "anna", {"metadata": private})
     own |= {"sid": run.anna.sid, "track": await run.anna.publish()}
-    # Only an SDK follows a move.
-    run.guests = [await join(run, own["guest"], {"metadata": private}, room=name) for join, name in ((signal, run.room), (peer, own["room"]))]
-    own["resource"] = (await create(f"{run.cluster.url(1)}/whip/v1", run.token("encoder"), offer(OPUS))).headers["Location"].split("/")[-1]
+    # A client without media would time out during the test on a busy machine.
+    run.guests = [await peer(run, own["guest"], {"metadata": private}, room=name) for name in (run.room, own["room"])]
     run.worker = await register(run, run.room)
     own["dispatch"] = (await run.must("CreateDispatch", agent_name=run.room, metadata=private)).id
     own["job"] = (await accept(run.worker)).job.id
@@ -223,11 +222,15 @@ async def fill(run):
     run.sample = await Insights(project).store(Sample(own["session"], private))
     await Insights(project, 2).has(run.sample)
     run.own = own
-    # An egress id ends in its project, which a missing one keeps.
-    run.missing = {kind: re.sub(r".{4}(?=-p_\w+$)|.{4}$", "zzzz", value, count=1) for kind, value in own.items()}
+    run.missing = {kind: similar(name) for kind, name in own.items()}
     run.missing |= {"number": f"+{next(_numbers)}", "event": "999999999"}
     # This number is too short for the search of other answers.
     run.event = queued["events"][0]["number"]
+
+
+def similar(name):
+    # An egress id ends in its project, which a missing one keeps.
+    return re.sub(r".{4}(?=-p_\w+$)|.{4}$", "zzzz", name, count=1)
 
 
 def filled(request, names, run):
@@ -352,6 +355,11 @@ async def try_playing(run, other, path):
 
 
 async def try_resources(run, other, _):
+    # These encoders never connect, so they must end before they time out.
+    locations = {one: (await create(f"{run.cluster.url(1)}/whip/v1", one.token("encoder"), offer(OPUS))).headers["Location"] for one in (run, other)}
+    resource = locations[other].split("/")[-1]
+    other.own["resource"], other.missing["resource"] = resource, similar(resource)
+    before = comparable(await other.twirp(1, "GetParticipant", {"room": other.room, "identity": "encoder"}), {})
     for path, method in itertools.product(["/whip/v1", "/whep/v1", f"/w/{run.own['stream_key']}"], ["PATCH", "DELETE"]):
 
         async def ask(names, path=path, method=method):
@@ -360,6 +368,9 @@ async def try_resources(run, other, _):
             return response.status, response.text
 
         assert (await assert_as_missing(other, "$resource", ask))[0] == 404
+    assert comparable(await other.twirp(1, "GetParticipant", {"room": other.room, "identity": "encoder"}), {}) == before
+    for one, location in locations.items():
+        assert (await send("DELETE", run.cluster.url(3) + location, one.token("encoder"))).status == 200
 
 
 async def try_agent(run, other, _):
