@@ -194,9 +194,9 @@ pub struct Track {
     pub last_status: (u8, bool),
     /// The quality that this node asks the publisher to send of each codec.
     wanted: [DesiredQuality; 2],
-    /// Whether the source supports NACK.
+    /// Whether a local publisher supports NACK. A relay always does.
     pub has_nack: bool,
-    /// Whether the source supports key frame requests.
+    /// Whether it supports key frame requests.
     pub has_pli: bool,
     /// Whether the source probably ignores them, by its offer or by the upstream node's report.
     pub may_ignore_pli: bool,

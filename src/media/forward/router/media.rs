@@ -256,7 +256,8 @@ impl Router {
         wire: &mut W,
     ) -> Result<Option<Duration>, Discard> {
         let track = self.tracks.get_mut(key).ok_or(Discard::UnknownTrack)?;
-        let has_nack = track.has_nack && !track.is_muted;
+        let is_relayed = matches!(track.source, TrackSource::Relay(_));
+        let has_nack = (track.has_nack || is_relayed) && !track.is_muted;
         // Store a muted track's packets without their payload. Receiver reports stay correct, and
         // neither a retransmission nor RED can leak the payload later.
         let payload = if track.is_muted { &[] } else { payload };

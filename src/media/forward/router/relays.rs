@@ -389,8 +389,6 @@ impl Router {
         if epoch.0 > track.reference.epoch {
             track.restart_relay(epoch.0);
         }
-        track.has_nack = true;
-        track.has_pli = true;
         track.set_flags(now, info);
         describe::merge(track, &info.codecs);
     }

@@ -185,6 +185,28 @@ fn subscriber_keeps_a_track_whose_publisher_passes_through_its_node() {
 }
 
 #[test]
+fn relay_is_repaired_after_a_former_home_applies_a_late_offer_without_nack() {
+    let mut world = World::new(2, 37);
+    world.node_network = BAD;
+    let publisher = Publisher::video(1, "TR_v", true);
+    let info = publisher.info.clone();
+    let mut section = publisher.section.clone();
+    section.feedback.nack = false;
+    world.publish(0, publisher);
+    world.subscribe(1, Subscriber::new(2, "TR_v", Kind::Video, true));
+    world.route(&info, 0, 1, 1);
+    let now = world.now;
+    let former = &mut world.nodes[1].router;
+    former.set_receive(now, PeerId(1), vec![section]);
+    former.remove_peer(now, PeerId(1));
+    world.run_ms(5_000);
+    world.node_network.loss = 0.0;
+    world.run_ms(500);
+    let delivered = world.subscriber(2).delivered();
+    assert!(delivered >= 0.999, "{delivered}");
+}
+
+#[test]
 fn relay_packets_with_a_stale_publisher_epoch_are_refused() {
     let mut world = World::new(3, 35);
     let old = Publisher::audio(1, "TR_a");
