@@ -44,8 +44,6 @@ pub use uploads::UploadError;
 
 /// How long rows gather for one transaction, and for one offer. A lower value costs CPU time.
 const BATCH_TIME: Duration = Duration::from_secs(1);
-/// How long a stopping node copies to a voter that is behind. The whole stop must end within 45 s.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long changes gather in the feed, whose buffer has 4,096.
 const FEED_PAUSE: Duration = Duration::from_millis(200);
 /// Interval at which a voter with rooms notes that it runs. An outage is billed until that note.
@@ -217,8 +215,8 @@ impl History {
         tokio::join!(after_quorum, write);
     }
 
-    /// Writes the waiting rows, and gives the other stores a second to take them. New voters get longer.
-    pub async fn stop(&self) {
+    /// Writes the waiting rows, and copies them to the other stores. One that is catching up has time `until` then.
+    pub async fn stop(&self, until: Instant) {
         let this = self.clone();
         let finish = self.parts.runtime.spawn(async move {
             if this.flush().await.is_ok() {
@@ -226,16 +224,9 @@ impl History {
             }
         });
         let _ = timeout(BATCH_TIME, finish).await;
-        // In a replacement of all machines, this node may be the last one with the older rows.
-        let offers_to_voters = self.database.is_none() && self.progress().has_begun_to_copy;
-        let hand_over = async {
-            while offers_to_voters && self.is_copying() {
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        if timeout(HAND_OVER_TIMEOUT, hand_over).await.is_err() {
+        if !self.hand_over(until).await {
             warn!(
-                "a voter still lacks a part of the history; before you delete this node's data, \
+                "another store still lacks a part of the history; before you delete this node's data, \
                  start it again and run `flotilla node drain`"
             );
         }

@@ -30,6 +30,8 @@ pub(super) const DATABASE_TASK: &str = "copy to its database";
 pub(super) const FIRST_LOG_VERSION: u8 = 19;
 /// Timeout for one offer.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stopping node waits for a sink that takes no rows. A new voter may refuse its first offers.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time after the start in which the other voters begin to offer what this one has missed.
 const FIRST_OFFERS_TIME: Duration = Duration::from_secs(5);
 
@@ -180,6 +182,26 @@ impl Inner {
             (Sink::Voter(node, _), Some(Delivery::Failing)) => !is_excused && answers(node),
             _ => true,
         })
+    }
+
+    /// Waits for the end of [`Self::is_copying`], and returns whether it has come in time.
+    ///
+    /// In a replacement of all machines, this node may be the last one with the older rows.
+    pub(super) async fn hand_over(&self, until: Instant) -> bool {
+        let mut deadline = Instant::now() + REFUSAL_TIMEOUT;
+        // A node that has not reached a quorum since its start offers nothing.
+        let has_begun = self.progress().has_begun_to_copy;
+        while has_begun && self.is_copying() {
+            let now = Instant::now();
+            if (self.progress().sinks.values()).any(|one| *one == Delivery::Behind) {
+                deadline = deadline.max(until.min(now + REFUSAL_TIMEOUT));
+            }
+            if now > deadline {
+                return false;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+        true
     }
 
     /// Waits until each sink has all rows, or fails.

@@ -29,6 +29,9 @@ const PROXY_WAIT_MAX: Duration = Duration::from_secs(3);
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a learner to take this node's vote.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after `drain.timeout` the history may still be copied. With the defaults, that is within the 45 s
+/// after which the deployment files kill a node.
+const COPY_GRACE: Duration = Duration::from_secs(12);
 /// How long the last steps wait for a quorum.
 const ELECTION_TIME: Duration = Duration::from_millis(750);
 /// Timeout for sessions to end at shutdown.
@@ -38,6 +41,7 @@ impl Node {
     /// Stops gracefully: moves clients to other nodes and hands over its vote and leadership.
     pub async fn stop(mut self) {
         info!(node = %self.id, "stopping");
+        let copy_until = Instant::now() + self.config.drain_timeout + COPY_GRACE;
         self.open.store(false, Ordering::Relaxed);
         self.hub.broadcast(|| Message::Stopping);
         self.drain().await;
@@ -75,7 +79,7 @@ impl Node {
         // packets while their homes ask them to resume.
         self.wait_for_proxied_paths().await;
         self.wait_for_handover().await;
-        self.history.stop().await;
+        self.history.stop(copy_until.into()).await;
         self.group.shutdown().await;
         self.mesh.stop();
         let ports = [self.stop_cluster_port.take(), self.stop_admin_port.take()];

@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 import json
 import re
+import secrets
 import shutil
+import time
 
 import pytest
 from cluster import Cluster, Node, binary
@@ -41,6 +43,7 @@ from postgres_server import Postgres
 from projects import TIMEOUT, Project, play
 from test_crossings_viewers import at
 from test_diagnosis import DIRECT_UDP, DOWNLINK, HOPS, answer, command_in, losing, python_clients, says
+from uploads import RECORDING_ON, Insights, Sample
 
 pytestmark = ON_DEFAULTS
 
@@ -153,14 +156,20 @@ def test_call_that_dies_with_all_nodes_counts_until_then(database, room):  # noq
         play(room, scenario, Project(cluster))
 
 
-def replace(cluster, old):
-    """Adds a node with an empty disk. Then stops and removes the old one, and destroys its disk."""
+def add_node(cluster, old):
+    """Adds a node with an empty disk, and returns it."""
     new = Node(len(cluster.nodes) + 1, cluster.folder, default_settings=True)
     cluster.nodes.append(new)
     new.write_config([old.cluster_address], cluster.settings)
     enrol(new.config, old.cluster_address)
     new.start()
     cluster.wait(new.healthy, TIMEOUT, f"node {new.number} is healthy")
+    return new
+
+
+def replace(cluster, old):
+    """Adds a node. Then stops and removes the old one, and destroys its disk."""
+    new = add_node(cluster, old)
     old.stop()
     old.killed = True
     shutil.rmtree(old.folder / "data")
@@ -189,6 +198,32 @@ def test_call_is_whole_after_the_replacement_of_all_three_machines(database, roo
         await all_show(history, [6], shown)
 
     with storing(database, colocate=False) as cluster:
+        play(room, scenario, Project(cluster))
+
+
+@pytest.mark.long
+def test_stopping_node_waits_while_its_successor_takes_a_large_history(room):
+    async def scenario(run):
+        cluster, insights = run.cluster, Insights(run.project)
+        callers = await short_call(run, (1, 2))
+        sample = await insights.store(Sample(callers[0].session, audio=secrets.token_bytes(150_000_000)))
+        await insights.at(2).has(sample)
+        old = cluster.node(1)
+        new = await asyncio.to_thread(add_node, cluster, old)
+
+        began, stop = time.monotonic(), asyncio.create_task(asyncio.to_thread(old.stop))
+        # The pauses slow the copy on any machine, and are too short to count as a failure.
+        while not stop.done() and time.monotonic() < began + 8:
+            with new.frozen():
+                await asyncio.sleep(0.15)
+            await asyncio.sleep(0.01)
+        await stop
+        old.killed = True
+        for number in 2, 3:
+            cluster.node(number).kill()
+        await insights.at(new.number).has(sample)
+
+    with storing(None, RECORDING_ON, colocate=False) as cluster:
         play(room, scenario, Project(cluster))
 
 
