@@ -30,6 +30,8 @@ MAKE = "make --old-file=build --old-file=setup --old-file=setup-long"
 PYTEST = "tests/interop/.venv/bin/python -m pytest -ra -p no:cacheprovider"
 LONG_TESTS = "tests/interop/python/"
 FAMILIES = ["partition", "process", "network", "clock", "power", "disk", "starvation", "overload", "members", "combined"]
+# The default seven SDK clients can saturate two cores by themselves, and then have gaps without any fault.
+CLIENTS = "--python 2 --node 2 --chromium 1"
 # A file with more long tests than this makes one check for each function.
 TESTS_PER_CHECK = 12
 # A function with more cases than this makes several checks, so that each ends within its time limit.
@@ -60,14 +62,13 @@ def checks(long_tests):
         return [Check(name, f"{PYTEST} -m long {shlex.join(long_tests[name])}") for name in names]
 
     return [
-        Check("100 kills", f"{MAKE} failover FAULTS=kill-follower,kill-leader ROUNDS=50", every_build=True, minutes=40),
+        Check("100 kills", f"{MAKE} failover FAULTS=kill-follower,kill-leader ROUNDS=50 FAILOVER_ARGS='{CLIENTS} --hears 2'", every_build=True, minutes=40),
         *(chaos(FAMILIES[0], nodes) for nodes in (3, 5)),
         *long(is_early=True),
         *(Check(name, f"{MAKE} {name}", every_build=True) for name in ("failover-smoke", "chaos-smoke", "abuse-smoke", "regions-smoke")),
         Check("failover-smoke across relays", f"{MAKE} failover-smoke FAILOVER_ARGS=--spread", every_build=True),
         Check("licences", "cargo deny check licenses", every_build=True),
-        # The previous release is an unoptimised build. With the default ten clients, it can saturate two cores before the upgrade.
-        Check("upgrade from the previous release", f"{MAKE} rolling-upgrade UPGRADE_ARGS='--python 2 --node 2 --chromium 1'", minutes=40),
+        Check("upgrade from the previous release", f"{MAKE} rolling-upgrade UPGRADE_ARGS='{CLIENTS}'", minutes=40),
         *(Check(name, f"{MAKE} {name}") for name in ("interop-parallel", "livekit-suite", "differential", "abuse", "powercut")),
         Check("interop-alone", f"{MAKE} interop-alone", minutes=30),
         *(chaos(family, nodes) for family in FAMILIES[1:] for nodes in (3, 5)),
