@@ -220,6 +220,8 @@ const STALLED_AFTER: Ms = 3000.0;
 /// Messages sent this close to the end of a measurement are not checked for loss, because they may
 /// still be in flight.
 const IN_FLIGHT_MARGIN: Ms = 1500.0;
+/// When a message arrives that its reader's home has sent in the instant of its failure. A busy reader notes it late.
+const LAST_INSTANT: std::ops::Range<Ms> = -50.0..100.0;
 
 /// Derives the media gaps, reconnections and lost messages of one fault from the clients'
 /// observations.
@@ -408,6 +410,8 @@ fn count_messages(
         .iter()
         .any(|event| event.name == "reconnecting");
     let may_repeat = to.role == Role::Viewer && has_resumed && !from.shows_numbers;
+    // A home tells the standbys of such a message only after it has sent it.
+    let may_repeat_last = window.scope.hits(to.home) && !from.shows_numbers;
     let mut last_place = None;
     for message in from.sent {
         if message.at < window.fault - IN_FLIGHT_MARGIN
@@ -434,6 +438,9 @@ fn count_messages(
             }
             1 => {}
             _ if may_repeat => {}
+            2 if may_repeat_last && LAST_INSTANT.contains(&arrived_ms[0]) => {
+                repeated.push(record())
+            }
             more => {
                 counts.messages_duplicated += more - 1;
                 repeated.push(record());

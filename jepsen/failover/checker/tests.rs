@@ -289,3 +289,29 @@ fn planted_loss_repeat_and_swap_are_found_for_every_kind_of_sender_and_reader() 
         }
     }
 }
+
+#[test]
+fn only_an_unnumbered_message_of_a_failing_homes_last_instant_may_arrive_twice() {
+    // Message 80 arrives 1 ms after the fault, and the others 50 ms apart.
+    for (from, number, copies, failed, expected) in [
+        ("hidden", 80, 1, 2, 0),
+        ("hidden", 78, 1, 2, 1),
+        ("hidden", 82, 1, 2, 1),
+        ("hidden", 80, 2, 2, 2),
+        ("hidden", 80, 1, 1, 1),
+        ("a", 80, 1, 2, 1),
+    ] {
+        let mut hidden = client("hidden", 1, &["a", "b"]);
+        hidden.role = Role::Hidden;
+        let mut reader = client("b", 2, &["a", "hidden"]);
+        let messages = reader.seen.received.get_mut(from).expect("a sender");
+        for _ in 0..copies {
+            messages.insert(90, messages[number]);
+        }
+        let clients = [client("a", 1, &["b", "hidden"]), hidden, reader];
+        let analysis = analyze(&window(FaultScope::Node(failed)), &clients);
+        let found = analysis.counts.messages_duplicated;
+        assert_eq!(found, expected, "{from} {number} {copies} {failed}");
+        assert_eq!(analysis.repeated.len(), 1);
+    }
+}
