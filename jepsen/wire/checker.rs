@@ -47,6 +47,9 @@ const INDEX_JUMP: u64 = 1 << 12;
 /// of the 2^24 numbers that a new home skips.
 const RECORD_JUMP: u64 = 1 << 23;
 
+/// Number of DTLS records that a new home's first direct one may overtake on their way through a proxy.
+const OVERTAKEN_MAX: u64 = 64;
+
 /// Seconds for which a node without a lease sends after a client's last packet, with a margin.
 const FENCE_SECONDS: f64 = 3.1;
 
@@ -128,6 +131,8 @@ struct Home {
     node: MacAddress,
     /// Position in the packet capture at which the node became the home.
     since: u64,
+    /// The number of its first DTLS record to each port of the client.
+    first_records: HashMap<u16, u64>,
 }
 
 #[derive(Default)]
@@ -276,9 +281,26 @@ impl WireChecker {
                 self.proxies.entry(path).or_insert(self.datagrams);
             }
         }
-        if !self.is_proxy(datagram) {
+        let is_overtaken = record.is_some_and(|record| self.is_overtaken(datagram, record));
+        if !is_overtaken && !self.is_proxy(datagram) {
             self.check_sender(datagram);
         }
+        if let Some(record) = record
+            && let Some((home, _)) = self.homes.get_mut(datagram.to.ip())
+            && home.node == datagram.mac
+        {
+            home.first_records
+                .entry(datagram.to.port())
+                .or_insert(record);
+        }
+    }
+
+    /// Whether a record directly precedes the home's first one, and so is the home's own, through a proxy.
+    /// A proxy that has sent no record of its own shows no jump.
+    fn is_overtaken(&self, datagram: &Datagram, record: u64) -> bool {
+        let is_next = |first: &u64| record < *first && *first <= record + OVERTAKEN_MAX;
+        (self.homes.get(datagram.to.ip()))
+            .is_some_and(|(home, _)| home.first_records.values().any(is_next))
     }
 
     fn check(&mut self, datagram: &Datagram, check: BindingRequest) {
@@ -548,7 +570,11 @@ impl WireChecker {
         let client = *datagram.to.ip();
         let node = datagram.mac;
         let since = self.datagrams;
-        let home = Home { node, since };
+        let home = Home {
+            node,
+            since,
+            first_records: HashMap::new(),
+        };
         match self.homes.entry(client) {
             Entry::Vacant(first) => {
                 first.insert((home, Vec::new()));

@@ -173,6 +173,23 @@ fn dtls_alert_sent_by_the_previous_home_after_a_takeover_is_a_violation() {
 }
 
 #[test]
+fn record_through_a_proxy_may_follow_the_new_homes_first_but_no_other_may() {
+    let record = |node, port, number: u64| {
+        let mut bytes = vec![23, 0xfe, 0xfd, 0, 1];
+        bytes.extend(&number.to_be_bytes()[2..]);
+        datagram(2.0, node, port, true, bytes)
+    };
+    let first = (1 << 24) + 43;
+    for (late, violations) in [(first - 2, 0), (41, 1), (first, 1), (first + 1, 1)] {
+        let mut wire = connect(1, 5000, "a:x", Some(1));
+        wire.extend(media(1, 5000, 7, 0..10));
+        wire.extend(connect(2, 5001, "b:y", None));
+        wire.extend([record(2, 5001, first), record(1, 5000, late)]);
+        assert_eq!(run(wire).older_after_newer, violations, "{late}");
+    }
+}
+
+#[test]
 fn nodes_that_share_an_address_are_distinguished_by_mac_address() {
     // Both nodes use one IP address and one ICE session. Only their MAC addresses differ.
     let as_node = |node: u8, mut wire: Vec<Datagram>| {
