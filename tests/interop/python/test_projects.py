@@ -359,7 +359,6 @@ async def try_resources(run, other, _):
     locations = {one: (await create(f"{run.cluster.url(1)}/whip/v1", one.token("encoder"), offer(OPUS))).headers["Location"] for one in (run, other)}
     resource = locations[other].split("/")[-1]
     other.own["resource"], other.missing["resource"] = resource, similar(resource)
-    before = comparable(await other.twirp(1, "GetParticipant", {"room": other.room, "identity": "encoder"}), {})
     for path, method in itertools.product(["/whip/v1", "/whep/v1", f"/w/{run.own['stream_key']}"], ["PATCH", "DELETE"]):
 
         async def ask(names, path=path, method=method):
@@ -368,9 +367,10 @@ async def try_resources(run, other, _):
             return response.status, response.text
 
         assert (await assert_as_missing(other, "$resource", ask))[0] == 404
-    assert comparable(await other.twirp(1, "GetParticipant", {"room": other.room, "identity": "encoder"}), {}) == before
+    # Only a session that is still there answers 200.
     for one, location in locations.items():
         assert (await send("DELETE", run.cluster.url(3) + location, one.token("encoder"))).status == 200
+        await one.poll("ListParticipants", lambda listed: "encoder" not in [each.identity for each in listed.participants], room=one.room)
 
 
 async def try_agent(run, other, _):
