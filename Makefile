@@ -88,7 +88,7 @@ package: $(if $(PLATFORM),build-cross,build-release) ## build a release archive 
 release: need-root+rust+node+python+go setup-long build ## build the package once, and run all release checks on it; hours (MINUTES=90, ONLY=pattern); needs root
 	tests/setup.sh release
 	PATH=$(abspath $(VENV))/cargo-deny/bin:$$PATH LIVEKIT_SERVER=$(abspath $(LIVEKIT)) \
-		tests/release.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only '$(value ONLY)')
+		tests/release.py $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY),--only '$(value ONLY)') $(if $(BUILD),--build $(BUILD))
 
 help-all: ## list all targets
 	@$(call LIST)

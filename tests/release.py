@@ -247,18 +247,23 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=float("inf"), help="start no check that could end more than MINUTES from now")
     parser.add_argument("--only", help="run the checks whose names match this regular expression, even if they are not due")
+    parser.add_argument("--build", help="check this earlier build, and compile nothing; such a call never succeeds")
     options = parser.parse_args()
+    if options.build and not (TARGET / "releases" / options.build).exists():
+        parser.error(f"{TARGET / 'releases'} has no build {options.build}")
     deadline = time.monotonic() + 60 * options.minutes
     interrupt_on_signals()
     # The checks' own calls of `make` must not get this call's variables.
-    for name in ("MAKEFLAGS", "MAKEOVERRIDES", "MINUTES", "ONLY"):
+    for name in ("MAKEFLAGS", "MAKEOVERRIDES", "MINUTES", "ONLY", "BUILD"):
         os.environ.pop(name, None)
-    sources = source_hash()
+    sources = options.build or source_hash()
     os.environ["FLOTILLA_BIN"] = str(build(sources))
     version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
     history, results = History(ROOT / "tests/release.jsonl", version), ROOT / "artifacts/release/report.md"
     has_passed = run(checks(long_tests()), history, sources, results, ROOT / "artifacts/release" / sources, options.only, deadline)
     print(f"results: {results}\npackages: {TARGET / 'releases' / sources / 'package'}")
+    if options.build:
+        sys.exit("error: only a call without BUILD completes a release")
     sys.exit(0 if has_passed else "error: not every check has passed")
 
 
